@@ -14,6 +14,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "node",
         "container",
         "insight",
+        "check",
+        "recovery",
+        "upgrade",
     ]
     .map(|name| format!("swarm/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;

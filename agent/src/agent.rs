@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use swarm_disk::{Disk, Threads};
 use swarm_proto::names::{task_name, task_short_name};
-use swarm_proto::v1::{Network, NodeDescription, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{Holdings, Network, NodeDescription, Task, TaskState, TaskStatus};
 use swarm_proto::{NetworkId, NodeId, TaskId};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -130,6 +130,7 @@ pub struct Agent {
     broken: watch::Receiver<Option<LocalError>>,
     session: watch::Receiver<SessionState>,
     programmed: watch::Receiver<Programmed>,
+    goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
     /// Ends the session first, so that nobody is told of a half-stopped node.
     session_cancel: CancellationToken,
@@ -175,7 +176,7 @@ impl Agent {
         let port = data_path_port(stored.session.as_ref());
         match config
             .dataplane
-            .set_underlay(config.data_path_addr, port)
+            .set_underlay(&config.node_id, config.data_path_addr, port)
             .await
         {
             Ok(()) => {}
@@ -252,7 +253,7 @@ impl Agent {
         );
         let programmer = tables::run(
             config.dataplane.clone(),
-            goal_watch,
+            goal_watch.clone(),
             programmed,
             cancel.clone(),
         );
@@ -283,6 +284,7 @@ impl Agent {
             broken,
             session,
             programmed: programmed_watch,
+            goal: goal_watch,
             requests,
             session_cancel,
             session_leave,
@@ -322,6 +324,22 @@ impl Agent {
     #[must_use]
     pub fn tasks(&self) -> Vec<TaskView> {
         self.board.all()
+    }
+
+    /// All that it knows of its cluster, for managers that have lost theirs.
+    ///
+    /// # Errors
+    /// The runtime cannot be asked for its containers.
+    pub async fn holdings(&self) -> Result<Holdings, AgentError> {
+        let containers = self.runtime.list().await?;
+        let (held, info) = (
+            self.goal.borrow().held.clone(),
+            self.session.borrow().info.clone(),
+        );
+        Ok(Holdings {
+            info,
+            ..crate::holdings::of(&held, &self.board, &containers)
+        })
     }
 
     /// How many containers run.

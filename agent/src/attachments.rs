@@ -53,6 +53,8 @@ pub struct Attached {
     pub network: Network,
     /// With prefix length.
     pub address: String,
+    /// An IPv6 address beside an IPv4 one; empty = none.
+    pub address6: String,
 }
 
 impl Link {
@@ -148,12 +150,14 @@ impl Attachments {
             let answer = link.client().await?.attach(request).await?.into_inner();
             let network = answer.network.unwrap_or_default();
             let attachment = answer.attachment.unwrap_or_default();
-            let mut given = attachment.networks.into_iter();
+            let mut given = attachment
+                .networks
+                .into_iter()
+                .flat_map(|given| given.addresses);
             let address = given
                 .next()
-                .and_then(|given| given.addresses.into_iter().next());
-            let address =
-                address.ok_or_else(|| Status::internal("the managers gave no address"))?;
+                .ok_or_else(|| Status::internal("the managers gave no address"))?;
+            let address6 = given.next().unwrap_or_default();
             let wanted = NetworkId::from(&network.id);
             let mut programmed = link.programmed.clone();
             let told = programmed.wait_for(|told| {
@@ -162,7 +166,11 @@ impl Attachments {
             });
             told.await
                 .map_err(|_| Status::unavailable("this node is stopping"))?;
-            Ok(Attached { network, address })
+            Ok(Attached {
+                network,
+                address,
+                address6,
+            })
         })
         .await
     }

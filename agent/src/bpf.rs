@@ -1,7 +1,7 @@
 //! Small programs that the kernel runs for us: their instructions, and how they are loaded.
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 /// Number of a register: 0 has the result, 1 what the program is called with, 10 the end of its stack.
 pub(crate) type Register = u8;
@@ -17,6 +17,12 @@ pub(crate) fn instruction(code: u8, to: Register, from: Register, offset: i16, v
     u64::from_ne_bytes([code, registers, offset0, offset1, a, b, c, d])
 }
 
+/// `BPF_PROG_TYPE_SCHED_CLS`: sees the packets of a link.
+pub(crate) const CLASSIFIER: u32 = 3;
+
+const MAP_CREATE: i32 = 0;
+const MAP_UPDATE: i32 = 2;
+const MAP_DELETE: i32 = 3;
 const PROG_LOAD: i32 = 5;
 
 /// The beginning of the kernel's `union bpf_attr` for [`PROG_LOAD`].
@@ -44,6 +50,58 @@ pub(crate) fn load(kind: u32, program: &[u64]) -> io::Result<OwnedFd> {
     let loaded = call(PROG_LOAD, &load)?;
     // SAFETY: a new descriptor that nobody else knows.
     Ok(unsafe { OwnedFd::from_raw_fd(loaded) })
+}
+
+/// A hash table that programs read: from two numbers to two numbers. It lasts as long as a program refers to it.
+#[derive(Debug)]
+pub(crate) struct Map(OwnedFd);
+
+/// The kernel's `union bpf_attr` for [`MAP_UPDATE`] and [`MAP_DELETE`].
+#[repr(C)]
+struct Element {
+    map: i32,
+    padding: u32,
+    key: u64,
+    value: u64,
+}
+
+impl Map {
+    /// An empty one for at most so many entries.
+    pub(crate) fn new(entries: u32) -> io::Result<Self> {
+        const HASH: u32 = 1;
+        const GROWS: u32 = 1;
+        let made = call(MAP_CREATE, &[HASH, 8, 8, entries, GROWS])?;
+        // SAFETY: a new descriptor that nobody else knows.
+        Ok(Self(unsafe { OwnedFd::from_raw_fd(made) }))
+    }
+
+    /// Adds or replaces an entry; `None` removes it.
+    pub(crate) fn set(&self, key: [u32; 2], value: Option<[u32; 2]>) -> io::Result<()> {
+        let element = Element {
+            map: self.0.as_raw_fd(),
+            padding: 0,
+            key: key.as_ptr() as u64,
+            value: value.as_ref().map_or(0, |value| value.as_ptr() as u64),
+        };
+        call(
+            if value.is_some() {
+                MAP_UPDATE
+            } else {
+                MAP_DELETE
+            },
+            &element,
+        )
+        .map(drop)
+    }
+
+    /// The instructions that put it into a register.
+    pub(crate) fn load_into(&self, register: Register) -> [u64; 2] {
+        const IS_MAP: Register = 1;
+        [
+            instruction(0x18, register, IS_MAP, 0, self.0.as_raw_fd()),
+            0,
+        ]
+    }
 }
 
 /// The system call, with the part of `union bpf_attr` that the command reads.

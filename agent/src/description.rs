@@ -2,7 +2,7 @@
 //!
 //! Reads `/proc` once and the kernel's routes and addresses over netlink, and
 //! reads them again when the kernel says that they have changed. One loop,
-//! owned by [`HostDescription`]. HostChanges nothing.
+//! owned by [`HostDescription`]. Changes nothing.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -63,8 +63,8 @@ pub struct DescriptionConfig {
     pub engine_labels: Vec<(String, String)>,
     /// What it has for one task at a time.
     pub generic_resources: Vec<GenericResource>,
-    /// Digest ("sha256:…") of the root the node trusts.
-    pub trust_root_digest: String,
+    /// `None` = that of this build.
+    pub feature_level: Option<u32>,
     /// Why the node takes no part in overlay networks; empty if it does.
     pub trouble: String,
 }
@@ -99,6 +99,8 @@ impl HostDescription {
             own.into_iter().chain(found).cloned().collect()
         };
         first.problems = all(&problems.borrow_and_update());
+        let mut key = dataplane.tunnel_key();
+        first.tunnel_key = key.borrow_and_update().clone();
         let (sender, current) = watch::channel(first);
         let cancel = CancellationToken::new();
         let stopped = cancel.clone();
@@ -117,6 +119,10 @@ impl HostDescription {
                                 description.taken_ports = taken.ports().to_vec();
                                 news
                             });
+                            continue;
+                        }
+                        Ok(()) = key.changed() => {
+                            sender.send_modify(|description| description.tunnel_key = key.borrow_and_update().clone());
                             continue;
                         }
                         Ok(()) = problems.changed() => {
@@ -215,12 +221,14 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
         engine_version: config.engine_version.clone(),
         routes: Vec::new(),
         data_path_addr: config.data_path_addr.clone(),
-        trust_root_digest: config.trust_root_digest.clone(),
+        trust_root_digest: String::new(),
+        issuer_digest: String::new(),
         problems: Vec::new(),
         tasks_max: TASKS_MAX,
-        feature_level: LEVEL,
+        feature_level: config.feature_level.unwrap_or(LEVEL),
         taken_ports: Vec::new(),
         generic_resources: config.generic_resources.clone(),
+        tunnel_key: Default::default(),
     })
 }
 

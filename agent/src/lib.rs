@@ -10,7 +10,10 @@ pub mod containers;
 pub mod description;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod holdings;
 pub(crate) mod host_files;
+pub mod locked;
+pub mod meter;
 pub mod network;
 pub mod owner;
 mod process;

@@ -86,6 +86,14 @@ pub struct SessionState {
     pub last_error: Option<String>,
 }
 
+impl SessionState {
+    /// There is a session with a manager that a leader hears.
+    #[must_use]
+    pub fn is_heard(&self) -> bool {
+        self.manager.is_some() && self.info.as_ref().is_some_and(|info| !info.leaderless)
+    }
+}
+
 pub(crate) struct SessionLoop {
     pub connector: Arc<dyn Connector>,
     pub remotes: Vec<String>,
@@ -117,6 +125,8 @@ enum SessionError {
     Removed { addr: String, status: String },
     #[error("manager {addr} did not register this node within {waited:?}")]
     Slow { addr: String, waited: Duration },
+    #[error("manager {0} is from before the recovery of the cluster")]
+    Outdated(String),
     #[error("manager {0} ended the session")]
     Closed(String),
     #[error("manager {0} answers out of turn")]
@@ -245,6 +255,10 @@ impl SessionLoop {
                 opened.map_err(|_| SessionError::Slow { addr, waited: patience })??
             }
         };
+        let epoch = |info: &Option<SessionInfo>| info.as_ref().map_or(0, |info| info.epoch);
+        if epoch(&registered.info) < epoch(&self.state.borrow().info) {
+            return Err(SessionError::Outdated(addr.to_owned()));
+        }
         let period = self.begin(addr, registered);
         let mut live = Live {
             addr: addr.to_owned(),

@@ -97,6 +97,33 @@ pub(crate) const PORTS_INTERVAL: Duration = Duration::from_secs(5);
 /// Some settings change without a word from the kernel: a look so often.
 pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
+// Between nodes.
+
+/// Between two rounds of probes. `network/mesh/path.rs` says after how many of them a path counts as broken.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// For the answer to a probe: more than the way around the earth takes.
+pub(crate) const PROBE_MAX: Duration = Duration::from_millis(800);
+/// For a connection that a person has asked to try: a lost first packet is sent again after a second.
+pub(crate) const TRIAL_MAX: Duration = Duration::from_millis(1500);
+/// Between two comparisons of the kernel with the tables, at least. Longer: so much later a fault is told.
+pub(crate) const AUDIT_INTERVAL: Duration = Duration::from_secs(3);
+/// What the node has mended is told for so long: somebody may wonder what that was.
+pub(crate) const MENDED_TOLD: Duration = Duration::from_secs(600);
+/// Without a handshake for so long, and up to half as much more by chance, a tunnel tries its peer's next address.
+pub(crate) const HANDSHAKE_RETRY: Duration = Duration::from_secs(1);
+/// The same for a tunnel that had its handshake and carries no probes.
+pub(crate) const SILENT_TUNNEL_RETRY: Duration = Duration::from_secs(5);
+/// A new container waits so long for the first handshakes. Longer: a node that is cut off holds up the others' starts.
+pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(4);
+/// Between two looks meanwhile: WireGuard tells nobody of a handshake.
+pub(crate) const HANDSHAKE_LOOK: Duration = Duration::from_millis(10);
+/// A tunnel says something so often, or a NAT on its way forgets it. WireGuard's authors advise this.
+pub(crate) const TUNNEL_KEEPALIVE: Duration = Duration::from_secs(25);
+/// Life of a node's WireGuard key, as of Docker's keys. Those of a session change every two minutes.
+pub(crate) const TUNNEL_KEY_LIFE: Duration = Duration::from_secs(12 * 3600);
+/// For an answer of the process that stands in for the kernel's WireGuard. Then another one takes its place.
+pub(crate) const TUNNEL_MAX: Duration = Duration::from_secs(3);
+
 // Names.
 
 /// For an answer of the process that answers names.

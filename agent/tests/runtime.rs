@@ -708,7 +708,8 @@ async fn logs_rotate_within_their_bounds_and_can_be_followed_across() {
     host.config.log.max_bytes = 64 << 10;
     host.config.log.max_files = 3;
     let runtime = host.runtime();
-    let script = "trap 'go=1' USR1; echo ready; while [ -z \"$go\" ]; do sleep 0.01; done; seq 1 20000; echo end >&2";
+    // A file ends after a whole read. This is five pipes full, however late the shim reads.
+    let script = "trap 'go=1' USR1; echo ready; while [ -z \"$go\" ]; do sleep 0.01; done; seq 1 60000; echo end >&2";
     let mut config = host.container(&host.serve_busybox(), &["sh", "-c", script]);
     config.spec.stop_signal = "USR1".into();
     start(&runtime, &config).await;
@@ -737,7 +738,7 @@ async fn logs_rotate_within_their_bounds_and_can_be_followed_across() {
             Err(_) => last.1 = line.stderr,
         }
     }
-    assert_eq!(last, (20000, true));
+    assert_eq!(last, (60000, true));
     let log = host
         .config
         .root

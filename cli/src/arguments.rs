@@ -235,7 +235,7 @@ mod tests {
             "B=2",
             "web",
         ]);
-        assert_eq!(flags.common.replicas, Some(2));
+        assert_eq!(flags.common.replicas, "2".parse().ok());
         assert_eq!(flags.env_add, ["A=1", "B=2"]);
     }
 
@@ -249,10 +249,10 @@ mod tests {
 
     #[test]
     fn an_unknown_flag_is_named() {
-        let error = read(&["service", "update", "--nonsense", "web"]).unwrap_err();
+        let error = read(&["service", "update", "--qqq", "web"]).unwrap_err();
         assert_eq!(
             error,
-            "unknown flag: --nonsense\n\nSee `swarm service update --help`."
+            "unknown flag: --qqq\n\nSee `swarm service update --help`."
         );
     }
 

@@ -17,6 +17,7 @@ use swarm_proto::v1::{
 use crate::Cli;
 use crate::daemon::Daemon;
 use crate::engine::Call;
+use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::output;
 
@@ -115,9 +116,17 @@ fn names_now(kind: Named) -> Option<Vec<String>> {
         .ok()?;
     runtime.block_on(async {
         let asked = async {
-            names(kind, &Daemon::connect(&socket).await.ok()?)
+            names(
+                kind,
+                &Daemon::connect(&Target {
+                    socket,
+                    ..Target::default()
+                })
                 .await
-                .ok()
+                .ok()?,
+            )
+            .await
+            .ok()
         };
         tokio::time::timeout(PATIENCE, asked).await.ok()?
     })

@@ -4,7 +4,6 @@
 //! into its own when the command ends, however it ends.
 
 use std::io::IsTerminal as _;
-use std::path::Path;
 
 use serde_json::json;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, exec_request, exec_response};
@@ -13,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
+use crate::engine::Target;
 use crate::engine::session::{self, End, How};
 use crate::engine::{Call, Engine};
 use crate::failure::{Failure, Result};
@@ -63,7 +63,7 @@ pub struct Exec {
 }
 
 /// Runs the command and ends with its exit status.
-pub async fn run(flags: Exec, socket: &Path) -> Result {
+pub async fn run(flags: Exec, target: &Target) -> Result {
     if !flags.detach {
         terminal::check(flags.tty, flags.interactive)?;
     }
@@ -76,7 +76,7 @@ pub async fn run(flags: Exec, socket: &Path) -> Result {
         env.extend(crate::service::flags::env_file(file)?);
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
-    let engine = Engine::beside(socket);
+    let engine = Engine::of(target);
     if engine.own_container(place).await?.is_some() {
         return in_container(&flags, place, command, env, &engine).await;
     }
@@ -88,7 +88,7 @@ pub async fn run(flags: Exec, socket: &Path) -> Result {
             return Err(format!("{flag} is for people's own containers, and there is none called {place:?} on this node").into());
         }
     }
-    let daemon = Daemon::connect(socket).await?;
+    let daemon = Daemon::connect(target).await?;
     in_task(&flags, place, command, env, &daemon).await
 }
 

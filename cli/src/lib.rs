@@ -1,4 +1,4 @@
-//! The command line: speaks to swarmd over its local sockets, and to nothing else.
+//! The command line: speaks to swarmd on this machine or on another, and to nothing else.
 //!
 //! One file per verb. Flags parse into plain data; specs are built from them by
 //! pure functions; errors are one sentence on standard error and exit status 1.
@@ -25,6 +25,7 @@ mod network;
 mod node;
 mod output;
 mod pretty;
+mod recovery;
 mod removal;
 mod service;
 mod stack;
@@ -33,13 +34,12 @@ mod terminal;
 mod volume;
 mod whereabouts;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
 use daemon::Daemon;
-use engine::Engine;
+use engine::{Engine, Target};
 use failure::Result;
 use swarm_proto::v1::ObjectKind;
 
@@ -55,14 +55,8 @@ struct Cli {
     /// Print version
     #[arg(short, long, short_alias = 'V', action = clap::ArgAction::Version)]
     version: Option<bool>,
-    /// The socket of swarmd
-    #[arg(
-        long,
-        global = true,
-        env = "SWARM_SOCKET",
-        default_value = "/run/swarm/swarm.sock"
-    )]
-    socket: PathBuf,
+    #[command(flatten)]
+    target: Target,
     #[command(subcommand)]
     command: Command,
 }
@@ -93,6 +87,14 @@ enum OfCluster {
     JoinToken(cluster::join_token::JoinToken),
     Leave(cluster::leave::Leave),
     Info(cluster::info::Info),
+    Ca(cluster::ca::Ca),
+    Unlock(cluster::lock::Unlock),
+    UnlockKey(cluster::lock::UnlockKey),
+    Backup(recovery::backup::Backup),
+    Restore(recovery::restore::Restore),
+    Recover(recovery::recover::Recover),
+    Upgrade(cluster::upgrade::Upgrade),
+    Rebalance(cluster::rebalance::Rebalance),
     #[command(flatten)]
     Insight(insight::Command),
     /// Manage the settings of the swarm
@@ -108,7 +110,7 @@ enum OfCluster {
     #[command(subcommand)]
     Stack(stack::Command),
     /// Manage networks
-    #[command(subcommand)]
+    #[command(subcommand, visible_alias = "net")]
     Network(network::Command),
     /// Manage secrets: files for services that nobody reads back
     #[command(subcommand)]
@@ -171,17 +173,17 @@ pub fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli) -> Result {
-    let socket = &cli.socket;
-    let engine = || Engine::beside(socket);
+    let target = &cli.target;
+    let engine = || Engine::of(target);
     match cli.command {
-        Command::Exec(flags) => exec::run(flags, socket).await,
-        Command::Logs(flags) => logs::run(flags, socket).await,
+        Command::Exec(flags) => exec::run(flags, target).await,
+        Command::Logs(flags) => logs::run(flags, target).await,
         Command::Container(command) => container::run(command, &engine()).await,
         Command::Image(command) => image::run(command, &engine()).await,
         Command::Volume(command) => volume::run(command, &engine()).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
-        Command::Cluster(command) => of_cluster(command, &Daemon::connect(socket).await?).await,
+        Command::Cluster(command) => of_cluster(command, &Daemon::connect(target).await?).await,
     }
 }
 
@@ -192,6 +194,14 @@ async fn of_cluster(command: OfCluster, daemon: &Daemon) -> Result {
         OfCluster::JoinToken(flags) => cluster::join_token::run(flags, daemon).await,
         OfCluster::Leave(flags) => cluster::leave::run(flags, daemon).await,
         OfCluster::Info(flags) => cluster::info::run(flags, daemon).await,
+        OfCluster::Ca(flags) => cluster::ca::run(flags, daemon).await,
+        OfCluster::Unlock(flags) => cluster::lock::unlock(flags, daemon).await,
+        OfCluster::UnlockKey(flags) => cluster::lock::key(flags, daemon).await,
+        OfCluster::Backup(flags) => recovery::backup::run(flags, daemon).await,
+        OfCluster::Restore(flags) => recovery::restore::run(flags, daemon).await,
+        OfCluster::Recover(flags) => recovery::recover::run(flags, daemon).await,
+        OfCluster::Upgrade(flags) => cluster::upgrade::run(flags, daemon).await,
+        OfCluster::Rebalance(flags) => cluster::rebalance::run(flags, daemon).await,
         OfCluster::Insight(command) => insight::run(command, daemon).await,
         OfCluster::Cluster(cluster::Command::Update(flags)) => {
             cluster::update::run(flags, daemon).await

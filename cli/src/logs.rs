@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
-use std::path::Path;
 use std::pin::pin;
 
 use futures::FutureExt as _;
@@ -16,6 +15,7 @@ use swarm_proto::v1::{LogLine, LogsRequest};
 use tokio::sync::oneshot;
 
 use crate::daemon::Daemon;
+use crate::engine::Target;
 use crate::engine::session::Frames;
 use crate::engine::{Call, Engine};
 use crate::failure::Result;
@@ -67,7 +67,7 @@ pub fn in_seconds(at: &prost_types::Timestamp) -> String {
 }
 
 /// Prints what the container wrote, to the same streams.
-pub async fn run(flags: Logs, socket: &Path) -> Result {
+pub async fn run(flags: Logs, target: &Target) -> Result {
     let time = |flag: &str, text: &Option<String>| {
         let text = text.as_deref();
         let time = text.map(|text| parse_time(text, now())).transpose();
@@ -80,12 +80,12 @@ pub async fn run(flags: Logs, socket: &Path) -> Result {
         since: time("since", &flags.since)?,
         until: time("until", &flags.until)?,
     };
-    let engine = Engine::beside(socket);
+    let engine = Engine::of(target);
     if let Some(container) = engine.own_container(&flags.task).await? {
         let tty = container["Config"]["Tty"] == true;
         return of_container(&flags, &request, tty, &engine).await;
     }
-    let daemon = &Daemon::connect(socket).await?;
+    let daemon = &Daemon::connect(target).await?;
     let mut stream = match daemon.local().logs(request).await {
         Ok(stream) => stream.into_inner(),
         Err(status) => return Err(whereabouts::explain(status, &flags.task, daemon).await),

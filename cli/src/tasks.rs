@@ -1,7 +1,7 @@
 //! Lists of tasks, as `service ps` and `node ps` show them.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -154,11 +154,11 @@ pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<Stri
                 .as_ref()
                 .and_then(|spec| spec.annotations.as_ref());
             let value = named.and_then(|named| named.labels.get(label));
-            value.is_some_and(|value| value.parse::<Ipv4Addr>().is_ok())
+            value.is_some_and(|value| value.parse::<IpAddr>().is_ok())
         };
         if !nodes.iter().any(has) {
             found.push(format!(
-                "port {}/{} is open on no node: none has an IPv4 address as label {label}: swarm node update --label-add {label}=ADDRESS NODE",
+                "port {}/{} is open on no node: none has an IP address as label {label}: swarm node update --label-add {label}=ADDRESS NODE",
                 port.published_port,
                 port.protocol().word()
             ));

@@ -140,3 +140,16 @@ pub fn write(bytes: &[u8]) -> Result {
         _ => Failure::Plain(format!("cannot write the output: {error}")),
     })
 }
+
+/// One line that is not shown while it is typed; from the standard input, if that is no terminal.
+pub fn ask_secret(prompt: &str) -> Result<String> {
+    let read = match std::io::stdin().is_terminal() {
+        true => rpassword::prompt_password(prompt),
+        false => std::io::stdin()
+            .lines()
+            .next()
+            .transpose()
+            .map(Option::unwrap_or_default),
+    };
+    read.map_err(|error| format!("cannot read what was asked for: {error}").into())
+}

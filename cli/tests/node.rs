@@ -7,11 +7,11 @@ use std::task::{Context, Poll};
 
 use swarm_proto::v1::node_local_server::{NodeLocal, NodeLocalServer};
 use swarm_proto::v1::{
-    self, ExecRequest, ExecResponse, InfoRequest, InfoResponse, InitRequest, InitResponse,
-    JoinClusterRequest, JoinClusterResponse, LeaveClusterRequest, LeaveClusterResponse,
-    ListLocalNetworksRequest, ListLocalNetworksResponse, LocalNetwork, LocalState, LogLine,
-    LogsRequest, LogsResponse, NodeRole, ResolveImageRequest, ResolveImageResponse, exec_request,
-    exec_response,
+    self, CheckNodeRequest, CheckNodeResponse, ExecRequest, ExecResponse, InfoRequest,
+    InfoResponse, InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse,
+    LeaveClusterRequest, LeaveClusterResponse, ListLocalNetworksRequest, ListLocalNetworksResponse,
+    LocalNetwork, LocalState, LogLine, LogsRequest, LogsResponse, NodeRole, ResolveImageRequest,
+    ResolveImageResponse, exec_request, exec_response,
 };
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
@@ -112,6 +112,13 @@ impl NodeLocal for Worker {
         _: Request<v1::CloseDashboardRequest>,
     ) -> Result<Response<v1::CloseDashboardResponse>, Status> {
         Ok(Response::new(Default::default()))
+    }
+
+    async fn check_node(
+        &self,
+        _: Request<CheckNodeRequest>,
+    ) -> Result<Response<CheckNodeResponse>, Status> {
+        Err(Status::unimplemented(""))
     }
 
     async fn list_local_networks(

@@ -31,6 +31,9 @@ pub struct Args {
     /// Stop all containers of this node, remove its networks, and end: for when swarmd is not to run any more
     #[arg(long)]
     pub down: bool,
+    /// Print the feature level of this build, and end
+    #[arg(long)]
+    pub feature_level: bool,
 }
 
 /// What the file may say.

@@ -9,17 +9,15 @@ use futures::stream::{Stream, StreamExt as _, select};
 use nix::unistd::{Group, chown};
 use swarm_docker::answer::Refusal;
 use swarm_docker::nodes::{Io, Nodes};
-use swarm_docker::{About, Client, Services};
-use swarm_identity::{AuthorizeLayer, Connection, ConnectionInfo, LocalListener, Tunnel};
+use swarm_docker::{About, Client, Services, on_behalf_of};
+use swarm_identity::{AuthorizeLayer, Connection, LocalListener, Person, Tunnel};
 use swarm_proto::NodeId;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::body::Body;
-use tonic::codegen::http::Request;
+use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
-use tower::{Layer as _, ServiceExt as _};
 
 use crate::Node;
 use crate::switch::{ManagerSlot, Switch};
@@ -62,11 +60,10 @@ pub fn about(data_dir: &Path) -> About {
 #[must_use]
 pub fn services(switch: Switch) -> Services {
     let authorized = AuthorizeLayer::new().layer(switch);
-    let local = authorized.map_request(|mut request: Request<Body>| {
-        request.extensions_mut().insert(ConnectionInfo::local());
-        request
-    });
-    BoxCloneSyncService::new(local)
+    on_behalf_of(
+        Arc::new(Person::admin("swarmd")),
+        BoxCloneSyncService::new(authorized),
+    )
 }
 
 /// The API of every node of the cluster, for as long as this one is a manager.
@@ -112,9 +109,13 @@ impl Nodes for Reach {
 
 /// Clients at a socket.
 pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
-    let client = |connection: Connection| match connection.hung_up() {
-        Some(gone) => Client::with_end(connection, gone),
-        None => Client::new(connection),
+    let client = |connection: Connection| {
+        let person = connection.info().person.clone();
+        let client = match connection.hung_up() {
+            Some(gone) => Client::with_end(connection, gone),
+            None => Client::new(connection),
+        };
+        client.of(person)
     };
     socket
         .incoming()

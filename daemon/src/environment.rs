@@ -3,6 +3,7 @@
 //! `main` gives the real ones. With others, the same node lives in a simulation.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -71,6 +72,11 @@ pub trait Host: Send + Sync + 'static {
     /// The kernel refuses to list them.
     fn addresses(&self) -> io::Result<Vec<LocalAddress>>;
 
+    /// The address from which it would call host:port; `None` if that is not known.
+    async fn source_for(&self, _remote: &str) -> Option<IpAddr> {
+        None
+    }
+
     /// The disk that a directory is on; `None` if that is not known.
     fn disk_use(&self, _dir: &Path) -> Option<DiskUse> {
         None
@@ -88,13 +94,33 @@ pub trait Host: Send + Sync + 'static {
 }
 
 /// The machine that this process runs on.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ThisHost;
+#[derive(Clone, Copy, Debug)]
+pub struct ThisHost {
+    /// What its swarmd says that it can do.
+    pub feature_level: u32,
+}
 
 #[async_trait::async_trait]
 impl Host for ThisHost {
     fn addresses(&self) -> io::Result<Vec<LocalAddress>> {
         address::local_addresses()
+    }
+
+    async fn source_for(&self, remote: &str) -> Option<IpAddr> {
+        tokio::net::lookup_host(remote)
+            .await
+            .ok()?
+            .find_map(|remote| {
+                let any: IpAddr = if remote.is_ipv4() {
+                    Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
+                };
+                // Nothing is sent: the kernel only looks for the route.
+                let socket = UdpSocket::bind((any, 0)).ok()?;
+                socket.connect(remote).ok()?;
+                Some(socket.local_addr().ok()?.ip())
+            })
     }
 
     fn disk_use(&self, dir: &Path) -> Option<DiskUse> {
@@ -113,6 +139,13 @@ impl Host for ThisHost {
         config: DescriptionConfig,
         dataplane: Arc<dyn Dataplane>,
     ) -> Result<HostDescription, DescriptionError> {
-        HostDescription::start(config, dataplane).await
+        HostDescription::start(
+            DescriptionConfig {
+                feature_level: Some(self.feature_level),
+                ..config
+            },
+            dataplane,
+        )
+        .await
     }
 }

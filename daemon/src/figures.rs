@@ -27,7 +27,7 @@ use swarm_insight::figures::{Cluster, cluster};
 use swarm_insight::journal::Journal;
 use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{LocalState, NodeRole};
+use swarm_proto::v1::{HopState, LocalState, NodeRole};
 use swarm_store::Consensus as _;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -181,6 +181,7 @@ impl Figures {
         let mut scrape = Scrape::default();
         self.of_node(&mut scrape);
         self.of_containers(&mut scrape).await;
+        self.of_networks(&mut scrape).await;
         self.of_manager(&mut scrape).await;
         scrape.text()
     }
@@ -214,6 +215,38 @@ impl Figures {
         );
         if let Some(at) = &info.certificate_expires {
             set(&ends, &Vec::new(), since_epoch(at).as_secs());
+        }
+    }
+
+    async fn of_networks(&self, scrape: &mut Scrape) {
+        let dataplane = self.node.dataplane();
+        let broken = dataplane
+            .faults()
+            .iter()
+            .filter(|hop| hop.state() == HopState::Broken)
+            .count();
+        set(
+            &scrape.gauge(
+                "swarm_network_faults",
+                "Broken hops that this node has found",
+            ),
+            &Vec::new(),
+            broken as u64,
+        );
+        let denied = scrape.counter(
+            "swarm_network_denied",
+            "Attempts that a network's policy has refused",
+        );
+        for denial in dataplane.denials().await.unwrap_or_default() {
+            add(
+                &denied,
+                &vec![
+                    ("network", denial.network),
+                    ("from", denial.from),
+                    ("to", denial.to),
+                ],
+                denial.count,
+            );
         }
     }
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use swarm_docker::nodes::{Nodes, local};
 use swarm_insight::{Ground, Place};
-use swarm_proto::v1::{InfoRequest, InfoResponse, LogsRequest};
+use swarm_proto::v1::{
+    CheckNodeRequest, CheckNodeResponse, InfoRequest, InfoResponse, LogsRequest, Trial,
+};
 use tokio::net::TcpStream;
 use tonic::Status;
 
@@ -54,6 +56,16 @@ impl Place for Here {
         let told = node.info(InfoRequest {}).await;
         told.map(tonic::Response::into_inner)
             .map_err(|status| status.message().to_owned())
+    }
+
+    async fn check(&self, node_id: &str, trials: Vec<Trial>) -> Result<CheckNodeResponse, String> {
+        let mut node = local(&*self.nodes, node_id)
+            .await
+            .map_err(|refusal| refusal.message)?;
+        match node.check_node(CheckNodeRequest { trials }).await {
+            Ok(told) => Ok(told.into_inner()),
+            Err(status) => Err(status.message().to_owned()),
+        }
     }
 
     async fn last_lines(

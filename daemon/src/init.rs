@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use swarm_identity::UnlockKey;
 use swarm_manager::ca::InitParams;
 use swarm_proto::defaults::{
     ADDRESS_POOL, DATA_PATH_PORT, HEARTBEAT_MIN, NODE_CERT_LIFE_MIN, SUBNET_PREFIX,
@@ -69,6 +70,8 @@ pub fn params(
         hostname: hostname.to_owned(),
         advertise_addr,
         availability: request.availability(),
+        unlock_key: request.autolock.then(UnlockKey::random),
+        gathering: false,
         default_addr_pool: if pools.is_empty() {
             vec![ADDRESS_POOL.to_owned()]
         } else {

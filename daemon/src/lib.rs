@@ -3,6 +3,8 @@
 //! [`Node`] owns everything; [`Environment`] is what it stands on. Starts nothing by itself.
 
 pub mod address;
+mod autolock;
+mod backups;
 pub mod config;
 pub mod docker;
 pub mod down;
@@ -16,10 +18,14 @@ mod local;
 pub mod manager;
 pub mod member;
 pub mod node;
+mod recovery;
 pub mod remote;
 pub mod settings;
+mod survivor;
 pub mod switch;
 pub mod timing;
+pub mod upgrade;
+pub mod usage;
 
 use std::sync::Arc;
 
@@ -44,6 +50,8 @@ pub use crate::switch::{ManagerSlot, Switch};
 const OWN_SERVICES: &[&str] = &[
     "/swarm.v1.NodeLocal/",
     "/swarm.v1.Insight/",
+    "/swarm.v1.Recovery/",
+    "/swarm.v1.Upgrade/",
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
     "/grpc.reflection.v1alpha.ServerReflection/",
@@ -62,7 +70,9 @@ pub fn local_services(
     let local = NodeLocalServer::new(local).max_decoding_message_size(MESSAGE_MAX);
     let here = Here::new(node, slot.clone(), nodes);
     let insight = InsightServer::new(InsightService::new(here, system_clock()));
-    let routes = Routes::new(local).add_service(insight);
+    let routes = Routes::new(local)
+        .add_service(insight)
+        .add_service(recovery::service(node));
     // A listener serves as long as it is there: the empty name is the server itself.
     let routes = with_reflection(routes, HealthReporter::new())?;
     Ok(Switch::new(routes, OWN_SERVICES, slot))

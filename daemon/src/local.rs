@@ -9,12 +9,12 @@ use futures::{Stream, StreamExt as _};
 use swarm_agent::runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
-    self, CloseDashboardRequest, CloseDashboardResponse, ExecRequest, ExecResponse, ExecStart,
-    InfoRequest, InfoResponse, InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse,
-    LeaveClusterRequest, LeaveClusterResponse, ListCallsRequest, ListCallsResponse,
-    ListLocalNetworksRequest, ListLocalNetworksResponse, LogsRequest, LogsResponse,
-    OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest, ResolveImageResponse,
-    exec_request, exec_response,
+    self, CheckNodeRequest, CheckNodeResponse, CloseDashboardRequest, CloseDashboardResponse,
+    ExecRequest, ExecResponse, ExecStart, InfoRequest, InfoResponse, InitRequest, InitResponse,
+    JoinClusterRequest, JoinClusterResponse, LeaveClusterRequest, LeaveClusterResponse,
+    ListCallsRequest, ListCallsResponse, ListLocalNetworksRequest, ListLocalNetworksResponse,
+    LogsRequest, LogsResponse, OpenDashboardRequest, OpenDashboardResponse, ResolveImageRequest,
+    ResolveImageResponse, exec_request, exec_response,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -80,6 +80,20 @@ impl NodeLocal for LocalService {
     ) -> Result<Response<ListCallsResponse>, Status> {
         let tasks = self.node.calls().await;
         Ok(Response::new(ListCallsResponse { tasks }))
+    }
+
+    async fn check_node(
+        &self,
+        request: Request<CheckNodeRequest>,
+    ) -> Result<Response<CheckNodeResponse>, Status> {
+        let (dataplane, trials) = (self.node.dataplane(), request.into_inner().trials);
+        finish(async move {
+            dataplane
+                .check(trials)
+                .await
+                .map_err(|error| Status::internal(error.to_string()))
+        })
+        .await
     }
 
     async fn open_dashboard(
@@ -223,7 +237,7 @@ async fn pass_output(
 }
 
 /// Runs to the end whatever becomes of the caller.
-async fn finish<T: Send + 'static>(
+pub(crate) async fn finish<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     tokio::spawn(work)

@@ -1,5 +1,6 @@
 //! `swarmd`: one process per host. Agent always, manager when the node has that role.
 
+use std::ffi::{c_char, c_int};
 use std::fs::DirBuilder;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -25,11 +26,14 @@ use swarm_daemon::figures::Figures;
 use swarm_daemon::here::Here;
 use swarm_daemon::remote::Remote;
 use swarm_daemon::timing::STOP_MAX;
-use swarm_daemon::{Environment, ManagerSlot, Node, ThisHost, docker, local_services};
+use swarm_daemon::upgrade::builds::Builds;
+use swarm_daemon::upgrade::process::{Handover, Part, reap_inherited};
+use swarm_daemon::upgrade::service::Service as Upgrade;
+use swarm_daemon::{Environment, ManagerSlot, Node, ThisHost, docker, local_services, usage};
 use swarm_dashboard::{Dashboard, Parts};
 use swarm_disk::{SystemDisk, Threads};
-use swarm_docker::{Api, serve as serve_docker, serve_cluster};
-use swarm_identity::{AuthorizeLayer, LocalListener, Tcp, grpc_server};
+use swarm_docker::{Api, on_behalf_of, serve as serve_docker, serve_cluster};
+use swarm_identity::{AuthorizeLayer, LocalListener, Person, Tcp, UnlockKey, grpc_server};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -42,12 +46,19 @@ const LOCAL_FRAME: u32 = 256 << 10;
 const LOGGED: &str = "info,openraft=warn";
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        look_up_without_modules();
+    }
     // Containers' shims and the name server are this binary too, started again; they
     // must be single-threaded, so they come before everything else.
     if let Some(code) = reexecuted() {
         return code;
     }
     let args = Args::parse();
+    if args.feature_level {
+        println!("{}", swarm_proto::level::LEVEL);
+        return ExitCode::SUCCESS;
+    }
     if args.check_config {
         return match File::load(&args.config) {
             Ok(_) => {
@@ -78,6 +89,21 @@ fn main() -> ExitCode {
     }
 }
 
+/// A static program cannot load the modules that `/etc/nsswitch.conf` may name. Files and DNS are built into glibc.
+fn look_up_without_modules() {
+    unsafe extern "C" {
+        fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
+    }
+    for (database, sources) in [
+        (c"hosts", c"files dns"),
+        (c"group", c"files"),
+        (c"passwd", c"files"),
+    ] {
+        // SAFETY: both texts end with a zero and live for ever; no other thread runs yet.
+        unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
+    }
+}
+
 fn start_log(args: &Args) {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(LOGGED));
@@ -92,6 +118,8 @@ fn start_log(args: &Args) {
 }
 
 fn run(args: Args) -> Result<()> {
+    // Before the settings are read: they may have keys that only the recorded build knows.
+    let process = Handover::take(Builds::new(&args.data_dir, own_binary()))?;
     let file = File::load(&args.config)?;
     if !nix::unistd::geteuid().is_root() {
         anyhow::bail!("namespaces, mounts and links need root: run swarmd as root");
@@ -105,10 +133,16 @@ fn run(args: Args) -> Result<()> {
         .enable_all()
         .build()
         .context("starting the async runtime")?
-        .block_on(serve(args, file))
+        .block_on(async {
+            match process.part.clone() {
+                Part::Watch(trial) => process.watch(trial).await,
+                Part::Node | Part::OnTrial(_) => serve(args, file, process).await,
+            }
+        })
 }
 
-async fn serve(args: Args, file: File) -> Result<()> {
+async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
+    tokio::spawn(reap_inherited());
     for dir in [&args.data_dir, &args.run_dir] {
         // Nothing in them is for the host's other users. One that is there keeps its permissions: it may hold more.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
@@ -162,7 +196,9 @@ async fn serve(args: Args, file: File) -> Result<()> {
         data_dir: args.data_dir,
         engine_labels: file.engine_labels.into_iter().collect(),
         generic_resources: generic_resources(&file.generic_resources),
-        host: Arc::new(ThisHost),
+        host: Arc::new(ThisHost {
+            feature_level: process.feature_level(),
+        }),
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
         threads: Threads::Own,
@@ -176,6 +212,14 @@ async fn serve(args: Args, file: File) -> Result<()> {
         remote: remote.clone(),
     };
     let node = Node::new(environment, slot.clone(), fatal);
+    if let Some(key) = process
+        .unlock_key
+        .take()
+        .and_then(|key| UnlockKey::parse(&key))
+        && let Err(error) = node.keys().unlock(key)
+    {
+        tracing::warn!(%error, "the unlock key of the build before is of no use");
+    }
     containers.show_tasks({
         let node = Arc::downgrade(&node);
         move || {
@@ -188,10 +232,22 @@ async fn serve(args: Args, file: File) -> Result<()> {
     let stop = CancellationToken::new();
     let held = node.hold().await;
     let (nodes, own) = docker::Reach::new(&node, slot.clone());
-    let services = local_services(&node, slot.clone(), nodes.clone())?;
+    let (restart, mut restarts) = mpsc::channel(1);
+    let upgrade = Upgrade::server(
+        Arc::clone(&node),
+        nodes.clone(),
+        process.clone(),
+        args.config,
+        restart,
+    );
+    let services =
+        local_services(&node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
     let dashboard = Dashboard::new(Parts {
         place: Arc::new(Here::new(&node, slot, nodes.clone())),
-        services: docker::services(services.clone()),
+        services: on_behalf_of(
+            Arc::new(Person::admin("the web page")),
+            docker::services(services.clone()),
+        ),
         nodes: nodes.clone(),
         data_dir: data_dir.clone(),
         certificate: file.dashboard_certificate.zip(file.dashboard_key),
@@ -212,6 +268,7 @@ async fn serve(args: Args, file: File) -> Result<()> {
     let cluster_server = tokio::spawn(serve_cluster(clients, docker_api));
     let figures = Figures::new(Arc::clone(&node), containers.clone());
     let figures = tokio::spawn(figures.serve(scrapes));
+    let usage = tokio::spawn(usage::report(Arc::clone(&node), containers.clone()));
     let server = tokio::spawn({
         let stop = stop.clone();
         async move {
@@ -243,11 +300,13 @@ async fn serve(args: Args, file: File) -> Result<()> {
 
     let ended = tokio::select! {
         failed = following => failed,
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
+        _ = terminate.recv() => Ok(None),
+        _ = interrupt.recv() => Ok(None),
+        Some(trial) = restarts.recv() => Ok(trial),
         Some(reason) = fatal_reason.recv() => Err(anyhow::anyhow!("{reason}")),
     };
     tracing::info!("stopping; containers go on");
+    usage.abort();
     let stopping = async {
         tokio::join!(node.stop(), containers.close());
         stop.cancel();
@@ -260,9 +319,15 @@ async fn serve(args: Args, file: File) -> Result<()> {
     tokio::select! {
         () = stopping => {}
         () = tokio::time::sleep(STOP_MAX) => tracing::warn!("not everything stopped within {STOP_MAX:?}"),
-        _ = terminate.recv() => tracing::warn!("told to stop twice: ending at once"),
+        _ = terminate.recv() => {
+            tracing::warn!("told to stop while stopping: ending at once");
+            return ended.map(drop);
+        }
     }
-    ended
+    let Some(trial) = ended? else { return Ok(()) };
+    process.part = Part::Watch(trial);
+    process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
+    Err(process.exec())
 }
 
 /// For clients of Docker's API on TCP, if the setting is there.
@@ -326,18 +391,5 @@ fn own_binary() -> PathBuf {
 
 /// Does what a re-executed binary is for: `shim`, `exec-shim`, `names`.
 fn reexecuted() -> Option<ExitCode> {
-    if let Some(code) = swarm_agent::runtime::reexec() {
-        return Some(code);
-    }
-    let mut args = std::env::args_os().skip(1);
-    if args.next()? != "names" {
-        return None;
-    }
-    Some(match swarm_agent::network::names::names_main(args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("swarmd names: {error}");
-            ExitCode::FAILURE
-        }
-    })
+    swarm_agent::runtime::reexec().or_else(swarm_agent::network::reexec)
 }

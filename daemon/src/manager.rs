@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use swarm_disk::{Disk, Threads};
-use swarm_identity::{AuthorizeLayer, Check, Connection, DataKey, Identity, Listener, grpc_server};
+use swarm_identity::{
+    AuthorizeLayer, Check, Connection, DataKey, Identity, KeyStore, Listener, grpc_server,
+};
 use swarm_insight::journal::Journal;
 use swarm_manager::clock::system_clock;
 use swarm_manager::{Hearing, Manager, ManagerConfig, Relay, ca};
@@ -17,9 +19,9 @@ use swarm_proto::NodeId;
 use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
 use swarm_proto::v1::{NodeRole, Transaction};
 use swarm_raft::{RaftConfig, RaftNode, StartError};
-use swarm_store::Consensus as _;
+use swarm_store::{Consensus as _, State};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -28,8 +30,10 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::environment::Tune;
+use crate::survivor::{self, HandedOver};
 use crate::switch::ManagerSlot;
 use crate::timing::{DRAIN_MAX, LEAVE_GROUP_MAX};
+use crate::{autolock, backups};
 
 /// Urgent connections that wait to be served.
 const URGENT_CONNECTIONS: usize = 64;
@@ -41,6 +45,10 @@ pub struct ManagerContext {
     pub identity: Arc<Identity>,
     /// What log and snapshots are encrypted with.
     pub data_key: DataKey,
+    /// Where both are kept.
+    pub key_store: KeyStore,
+    /// host:port of the managers that this node was last told to join.
+    pub remotes: Vec<String>,
     /// Where they are.
     pub raft_dir: PathBuf,
     /// What that is on.
@@ -62,6 +70,30 @@ pub struct ManagerContext {
 }
 
 impl ManagerContext {
+    /// What its raft member is started with.
+    #[must_use]
+    pub fn raft_config(&self) -> RaftConfig {
+        let mut config = RaftConfig::new(
+            self.raft_dir.clone(),
+            self.advertise_addr.to_string(),
+            Arc::clone(&self.identity),
+            self.data_key.clone(),
+        );
+        config.disk = Arc::clone(&self.disk);
+        config.threads = self.threads;
+        (self.tune)(&mut config);
+        config
+    }
+
+    /// What nodes have handed over to it.
+    pub(crate) fn handed_over(&self) -> HandedOver {
+        HandedOver::new(
+            Arc::clone(&self.disk),
+            self.raft_dir.join("holdings"),
+            &self.data_key,
+        )
+    }
+
     /// Removes what the node has of the raft group.
     ///
     /// # Errors
@@ -79,6 +111,8 @@ pub enum Beginning {
     Join(Vec<String>),
     /// It goes on from its log.
     Resume,
+    /// It is the only manager of this state, the first of an epoch.
+    Epoch(Box<State>),
 }
 
 impl Beginning {
@@ -107,6 +141,9 @@ pub struct RunningManager {
     identity: Arc<Identity>,
     journal: Option<Journal>,
     recording: JoinHandle<()>,
+    /// Autolock, scheduled backups, and the look for a later epoch.
+    chores: JoinSet<()>,
+    backup_error: watch::Receiver<String>,
 }
 
 impl RunningManager {
@@ -126,20 +163,16 @@ impl RunningManager {
             Arc::clone(&context.identity),
         )
         .await?;
-        let mut config = RaftConfig::new(
-            context.raft_dir.clone(),
-            context.advertise_addr.to_string(),
-            Arc::clone(&context.identity),
-            context.data_key.clone(),
-        );
-        config.disk = Arc::clone(&context.disk);
-        config.threads = context.threads;
-        (context.tune)(&mut config);
+        let config = context.raft_config();
         let joining = matches!(beginning, Beginning::Join(_));
         let member = match beginning {
             Beginning::Bootstrap(transaction) => RaftNode::bootstrap(config, *transaction),
             Beginning::Join(remotes) => RaftNode::join(config, remotes),
             Beginning::Resume => RaftNode::start(config),
+            Beginning::Epoch(state) => {
+                swarm_raft::found(&config, &state).await?;
+                RaftNode::start(config)
+            }
         };
         let raft = unless_stopped(stop, member)
             .await
@@ -150,7 +183,10 @@ impl RunningManager {
         ));
         let cancel = CancellationToken::new();
         let health = HealthReporter::new();
-        let routes = manager.routes().add_service(raft.service());
+        let routes = manager
+            .routes()
+            .add_service(raft.service())
+            .add_service(survivor::service(&raft, context.handed_over()));
         let routes = crate::with_reflection(routes, health.clone())?;
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
         let serve = |routes, incoming| {
@@ -185,7 +221,23 @@ impl RunningManager {
                 }
             })
         };
+        let (backup_errors, backup_error) = watch::channel(String::new());
+        let mut chores = JoinSet::new();
+        chores.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
+        chores.spawn(backups::keep(
+            raft.clone(),
+            context.identity.node_id(),
+            backup_errors,
+        ));
+        chores.spawn(survivor::follow_epoch(
+            Arc::clone(&raft),
+            Arc::clone(&context.identity),
+            context.key_store.clone(),
+            context.remotes.clone(),
+        ));
         let running = Self {
+            chores,
+            backup_error,
             raft,
             manager,
             cancel,
@@ -221,6 +273,18 @@ impl RunningManager {
     #[must_use]
     pub fn journal(&self) -> Option<&Journal> {
         self.journal.as_ref()
+    }
+
+    /// Its CA.
+    #[must_use]
+    pub fn ca(&self) -> &ca::CaService {
+        self.manager.ca()
+    }
+
+    /// Why its last scheduled backup was not written; empty if it was.
+    #[must_use]
+    pub fn backup_error(&self) -> String {
+        self.backup_error.borrow().clone()
     }
 
     /// Connections to the API of nodes.
@@ -284,7 +348,8 @@ impl RunningManager {
     }
 
     /// Hands leadership over and stops.
-    pub async fn stop(self, context: &ManagerContext) {
+    pub async fn stop(mut self, context: &ManagerContext) {
+        self.chores.shutdown().await;
         context.slot.close(crate::switch::PREPARING);
         self.manager.stop().await;
         self.raft.shutdown().await;

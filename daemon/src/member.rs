@@ -1,7 +1,8 @@
 //! What runs while this node is part of a swarm: the agent, the renewal of its
 //! certificate, and the manager while its certificate says so.
 //!
-//! Starts five loops: what the session says is told to whoever renews; the
+//! Starts six loops: the roots of the certificate are told to the managers;
+//! what the session says is told to whoever renews; the
 //! certificate is renewed; what Docker's API on TCP needs is kept; the manager follows the
 //! certificate's role; a failure of the agent's store ends the process.
 
@@ -18,8 +19,8 @@ use swarm_agent::runtime::Runtime;
 use swarm_agent::session::SessionState;
 use swarm_agent::volumes::TaskVolumes;
 use swarm_disk::{Disk, Threads};
-use swarm_identity::{Granted, Identity, KeyStore, keep_renewed};
-use swarm_proto::v1::{GenericResource, NodeRole};
+use swarm_identity::{Granted, Identity, RootDigest, keep_renewed};
+use swarm_proto::v1::{GenericResource, NodeDescription, NodeRole};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -39,8 +40,6 @@ pub struct MemberConfig {
     pub known: Settings,
     /// Where the node is now.
     pub place: Location,
-    /// Where its certificate is kept.
-    pub key_store: KeyStore,
     /// Where the agent keeps what survives it.
     pub data_dir: std::path::PathBuf,
     /// Its name.
@@ -78,7 +77,7 @@ pub struct Membership {
     managers: watch::Receiver<Vec<String>>,
     description: HostDescription,
     manager: Arc<Mutex<Option<RunningManager>>>,
-    context: ManagerContext,
+    pub(crate) context: ManagerContext,
     cancel: CancellationToken,
     loops: JoinSet<()>,
 }
@@ -105,29 +104,35 @@ impl Membership {
             remotes.insert(0, config.place.own_manager.to_string());
         }
         let (host, hostname) = (Arc::clone(&config.host), config.hostname.clone());
-        let agent = start_agent(AgentParts {
-            description: DescriptionConfig {
-                hostname: config.hostname,
-                data_path_addr: settings.data_path_addr.to_string(),
-                engine_version: env!("CARGO_PKG_VERSION").to_owned(),
-                engine_labels: config.engine_labels,
-                generic_resources: config.generic_resources,
-                trust_root_digest: identity.root_digest().to_string(),
-                trouble: config.place.trouble.clone().unwrap_or_default(),
+        let cancel = CancellationToken::new();
+        let mut loops = JoinSet::new();
+        let agent = start_agent(
+            &mut loops,
+            &cancel,
+            AgentParts {
+                description: DescriptionConfig {
+                    hostname: config.hostname,
+                    data_path_addr: settings.data_path_addr.to_string(),
+                    engine_version: env!("CARGO_PKG_VERSION").to_owned(),
+                    engine_labels: config.engine_labels,
+                    generic_resources: config.generic_resources,
+                    feature_level: None,
+                    trouble: config.place.trouble.clone().unwrap_or_default(),
+                },
+                host: config.host,
+                disk: Arc::clone(&context.disk),
+                threads: context.threads,
+                identity: Arc::clone(&identity),
+                remotes: remotes.clone(),
+                data_dir: config.data_dir,
+                data_path_addr: settings.data_path_addr,
+                runtime: config.runtime,
+                volumes: config.volumes,
+                dataplane: config.dataplane,
+                attachments: config.attachments,
+                relay: config.relay,
             },
-            host: config.host,
-            disk: Arc::clone(&context.disk),
-            threads: context.threads,
-            identity: Arc::clone(&identity),
-            remotes: remotes.clone(),
-            data_dir: config.data_dir,
-            data_path_addr: settings.data_path_addr,
-            runtime: config.runtime,
-            volumes: config.volumes,
-            dataplane: config.dataplane,
-            attachments: config.attachments,
-            relay: config.relay,
-        })
+        )
         .await;
         let (agent, description) = match agent {
             Ok(parts) => parts,
@@ -138,8 +143,6 @@ impl Membership {
                 return Err(error);
             }
         };
-        let cancel = CancellationToken::new();
-        let mut loops = JoinSet::new();
         loops.spawn(watch_store(
             agent.broken(),
             context.fatal.clone(),
@@ -147,7 +150,7 @@ impl Membership {
         ));
         let (role_sender, role) = watch::channel(Granted {
             role: identity.role(),
-            since: 0,
+            ..Granted::default()
         });
         let (managers_sender, managers) = watch::channel(remotes);
         loops.spawn(tell_session(
@@ -158,7 +161,7 @@ impl Membership {
         ));
         loops.spawn(keep_renewed(
             Arc::clone(&identity),
-            config.key_store,
+            context.key_store.clone(),
             managers.clone(),
             role,
             cancel.clone(),
@@ -254,15 +257,27 @@ struct AgentParts {
     relay: Relay,
 }
 
-async fn start_agent(parts: AgentParts) -> Result<(Agent, HostDescription)> {
+async fn start_agent(
+    loops: &mut JoinSet<()>,
+    cancel: &CancellationToken,
+    parts: AgentParts,
+) -> Result<(Agent, HostDescription)> {
     let dataplane = Arc::clone(&parts.dataplane);
     let description = parts.host.describe(parts.description, dataplane).await?;
+    let (told, described) =
+        watch::channel(with_roots(&description.watch().borrow(), &parts.identity));
+    loops.spawn(tell_roots(
+        description.watch(),
+        Arc::clone(&parts.identity),
+        told,
+        cancel.clone(),
+    ));
     let started = Agent::start(AgentConfig {
         data_dir: parts.data_dir,
         node_id: parts.identity.node_id(),
         remotes: parts.remotes,
         data_path_addr: parts.data_path_addr,
-        description: description.watch(),
+        description: described,
         connector: Arc::new(parts.identity),
         runtime: parts.runtime,
         volumes: parts.volumes,
@@ -278,6 +293,41 @@ async fn start_agent(parts: AgentParts) -> Result<(Agent, HostDescription)> {
         Err(error) => {
             description.stop().await;
             Err(error.into())
+        }
+    }
+}
+
+/// What the host says of itself, and whose certificate the node has.
+fn with_roots(host: &NodeDescription, identity: &Identity) -> NodeDescription {
+    let (issuer, trusted) = (identity.issuer_digest(), identity.root_digest());
+    NodeDescription {
+        trust_root_digest: trusted.to_string(),
+        issuer_digest: if issuer == trusted {
+            String::new()
+        } else {
+            issuer.to_string()
+        },
+        ..host.clone()
+    }
+}
+
+/// Keeps [`with_roots`] true: a rotation of the root goes by it.
+async fn tell_roots(
+    mut host: watch::Receiver<NodeDescription>,
+    identity: Arc<Identity>,
+    told: watch::Sender<NodeDescription>,
+    cancel: CancellationToken,
+) {
+    let mut renewed = identity.changed();
+    loop {
+        let now = with_roots(&host.borrow_and_update(), &identity);
+        if *told.borrow() != now {
+            told.send_replace(now);
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            Ok(()) = host.changed() => {}
+            Ok(()) = renewed.changed() => {}
         }
     }
 }
@@ -306,13 +356,22 @@ async fn tell_session(
     cancel: CancellationToken,
 ) {
     loop {
-        if let Some(info) = session.borrow_and_update().info.clone() {
+        let state = session.borrow_and_update().clone();
+        if let Some(info) = state.info {
             if let Some(node) = &info.node {
+                // What an earlier session has said may be older than the certificate.
+                let trusted = RootDigest::of_pem(&info.root_ca_pem)
+                    .ok()
+                    .filter(|_| state.manager.is_some());
                 let granted = Granted {
+                    roots: trusted.map(|root| match info.next_root_digest.as_str() {
+                        "" => [root.to_string(), root.to_string()],
+                        next => [next.to_owned(), root.to_string()],
+                    }),
                     role: node.role(),
                     since: node.role_since,
                 };
-                role.send_if_modified(|role| std::mem::replace(role, granted) != granted);
+                role.send_if_modified(|role| std::mem::replace(role, granted.clone()) != granted);
             }
             let addrs: Vec<String> = info.managers.into_iter().map(|peer| peer.addr).collect();
             if !addrs.is_empty() {
@@ -413,6 +472,8 @@ async fn match_role(
             context.slot.close(WORKER);
             // It was taken out of the group; as a manager again it will be a new member.
             context.wipe_raft()?;
+            // Only managers are locked.
+            context.key_store.seal_with(None)?;
         }
         (NodeRole::Manager, true) => {}
     }

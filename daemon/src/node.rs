@@ -4,37 +4,33 @@
 //! lock, so that only one of them happens at a time. What is half-made when a
 //! step fails is removed again.
 
-use std::collections::BTreeMap;
+mod questions;
+mod recovery;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::SystemTime;
 
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use sha2::{Digest as _, Sha256};
-use swarm_agent::agent::{Agent, AgentError};
-use swarm_agent::calls::of_process;
+use swarm_agent::network::Dataplane;
 use swarm_agent::owner::Owner;
-use swarm_agent::runtime::{
-    ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError,
-};
+use swarm_agent::runtime::RuntimeError;
 use swarm_agent::session::SessionState;
 use swarm_dashboard::Dashboard;
 use swarm_identity::{
-    DataKey, Identity, JoinError, JoinToken, KeyStore, Stored, fetch_root, request_certificate,
+    DataKey, Identity, JoinError, JoinToken, KeyStore, KeyStoreError, Stored, UnlockKey,
+    fetch_root, request_certificate,
 };
 use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
-use swarm_proto::defaults::{DASHBOARD_PORT, GATEWAY_BRIDGE};
+use swarm_proto::defaults::DASHBOARD_PORT;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{
-    InfoResponse, InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse,
-    LeaveClusterResponse, LocalNetwork, LocalState, NodeRole, OpenDashboardResponse, Platform,
-    RegistryAuth, TaskCalls,
+    InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, LeaveClusterResponse,
+    NodeRole, OpenDashboardResponse,
 };
-use swarm_proto::{NetworkId, NodeId};
 use swarm_raft::RaftNode;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc};
 use tonic::Status;
@@ -45,13 +41,20 @@ use crate::init;
 use crate::manager::{Beginning, ManagerContext, RunningManager, remove_dir};
 use crate::member::{MemberConfig, Membership};
 use crate::settings::Settings;
-use crate::switch::{ManagerSlot, NOT_IN_A_SWARM};
+use crate::switch::{LOCKED, ManagerSlot, NOT_IN_A_SWARM};
 use crate::timing::{BUSY_MAX, CLEAN_MAX};
 
-const ALREADY: &str = "This node is already part of a swarm. Use \"swarm leave\" to leave this swarm and join another one.";
+const ALREADY: &str = "This node is already part of a swarm. Use \"swarm leave\" to leave this \
+                       swarm and join another one.";
 const OUTSIDE: &str = "This node is not part of a swarm";
-const LEAVING_LAST: &str = "You are attempting to leave the swarm on a node that is participating as a manager. Removing the last manager erases all current state of the swarm. Use `--force` to ignore this message.";
-const LEAVING_MANAGER: &str = "You are attempting to leave the swarm on a node that is participating as a manager. Demote it first with \"swarm node demote\" on another manager. Use `--force` to leave all the same.";
+const LEAVING_LAST: &str = "You are attempting to leave the swarm on a node that is participating \
+                            as a manager. Removing the last manager erases all current state of \
+                            the swarm. Use `--force` to ignore this message.";
+const LEAVING_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use \
+                              `--force` to ignore this message.";
+const LEAVING_MANAGER: &str = "You are attempting to leave the swarm on a node that is \
+                               participating as a manager. Demote it first with \"swarm node \
+                               demote\" on another manager. Use `--force` to leave all the same.";
 
 /// The node's state, held by whoever changes it.
 pub struct HeldNode(OwnedRwLockWriteGuard<Option<Membership>>);
@@ -59,6 +62,7 @@ pub struct HeldNode(OwnedRwLockWriteGuard<Option<Membership>>);
 /// What this process is.
 pub struct Node {
     on: Environment,
+    keys: KeyStore,
     slot: ManagerSlot,
     /// Why the process must end: said to `main`.
     fatal: mpsc::Sender<String>,
@@ -77,6 +81,7 @@ impl Node {
     ) -> Arc<Self> {
         slot.close(NOT_IN_A_SWARM);
         Arc::new(Self {
+            keys: KeyStore::new(environment.data_dir.join("certificates")),
             on: environment,
             slot,
             fatal,
@@ -106,7 +111,26 @@ impl Node {
     }
 
     async fn resume_in(&self, member: &mut Option<Membership>) -> anyhow::Result<()> {
-        let stored = self.key_store().load()?;
+        let stored = match self.keys.load() {
+            Err(KeyStoreError::Locked) => {
+                tracing::warn!("{LOCKED}");
+                self.slot.close(LOCKED);
+                let (on, slot) = (&self.on, self.slot.clone());
+                let is_locked = move || slot.refusal() == LOCKED;
+                tokio::spawn(
+                    swarm_agent::locked::stop_unheard(
+                        Arc::clone(&on.disk),
+                        on.threads,
+                        on.data_dir.clone(),
+                        Arc::clone(&on.runtime),
+                        is_locked,
+                    )
+                    .await?,
+                );
+                return Ok(());
+            }
+            stored => stored?,
+        };
         let settings = Settings::load(&self.on.data_dir)?;
         let (Some(stored), Some(settings)) = (stored, settings) else {
             // A crash between the two steps of a join leaves one of them: it was not acknowledged.
@@ -134,27 +158,35 @@ impl Node {
     /// # Errors
     /// It is in one already, or a value is no good: nothing is changed.
     pub async fn init(&self, request: InitRequest) -> Result<InitResponse, Status> {
+        self.make_cluster(request, false).await
+    }
+
+    /// One that is `gathering` waits for what the nodes of a lost one hold.
+    async fn make_cluster(
+        &self,
+        request: InitRequest,
+        gathering: bool,
+    ) -> Result<InitResponse, Status> {
         let mut member = self.member.write().await;
-        if member.is_some() {
-            return Err(Status::failed_precondition(ALREADY));
-        }
+        self.check_outside(member.as_ref())?;
         let settings = self.settings(
             &request.advertise_addr,
             &request.listen_addr,
             &request.data_path_addr,
             Vec::new(),
+            None,
         )?;
-        let params = init::params(
+        let mut params = init::params(
             &request,
             &self.on.hostname,
             settings.advertise_addr.to_string(),
         )
         .map_err(Status::invalid_argument)?;
-        let new = initial_transaction(&params, system_clock()())
-            .map_err(|error| internal(&error.into()))?;
+        params.gathering = gathering;
+        let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
         let data_key = DataKey::random();
-        let identity = Identity::on(new.material.clone(), Arc::clone(&self.on.net))
-            .map_err(|error| internal(&error.into()))?;
+        let identity =
+            Identity::on(new.material.clone(), Arc::clone(&self.on.net)).map_err(failed)?;
         let answer = InitResponse {
             node_id: identity.node_id().to_string(),
             tokens: Some(new.tokens),
@@ -164,11 +196,12 @@ impl Node {
             material: new.material,
             data_key: data_key.clone(),
         };
+        self.keys.seal_with(params.unlock_key).map_err(failed)?;
         let begin = Beginning::Bootstrap(Box::new(new.transaction));
         *member = Some(
             self.enter(identity, stored, settings, Some(begin))
                 .await
-                .map_err(|error| internal(&error))?,
+                .map_err(failed)?,
         );
         Ok(answer)
     }
@@ -183,32 +216,49 @@ impl Node {
             .token
             .parse()
             .map_err(|error| Status::invalid_argument(format!("{error}")))?;
-        let lost = member.as_ref().is_some_and(|member| {
-            token.matches_root(&member.identity.root_digest())
-                && member.identity.role() == NodeRole::Worker
-                && is_unheard(&member.agent.session().borrow())
-        });
-        if member.is_some() && !lost {
-            return Err(Status::failed_precondition(ALREADY));
+        let remotes: Vec<String> = request.remotes.iter().map(|r| with_port(r)).collect();
+        let lost = match member
+            .as_ref()
+            .filter(|member| token.matches_root(&member.identity.root_digest()))
+        {
+            Some(member) if is_cut_off(&member.agent.session().borrow()) => true,
+            Some(member) => recovery::is_left_behind(member, &remotes).await,
+            None => false,
+        };
+        if !lost {
+            self.check_outside(member.as_ref())?;
         }
         if request.remotes.is_empty() {
             return Err(Status::invalid_argument(
                 "at least one manager (host:port) to join is needed",
             ));
         }
-        let remotes: Vec<String> = request.remotes.iter().map(|r| with_port(r)).collect();
         let net = &self.on.net;
         if member.is_some() {
             first_answer(&remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
         }
-        if let Some(known) = member.take() {
-            return self.look_elsewhere(known, HeldNode(member), remotes).await;
+        // A node whose managers are all gone from where they were is told where they are now, and stays who it is.
+        if let Some(known) = &*member {
+            let answer = JoinClusterResponse {
+                node_id: known.identity.node_id().to_string(),
+                role: known.identity.role().into(),
+            };
+            let mut settings = known.known.clone();
+            settings.remotes = remotes;
+            settings.save(&self.on.data_dir).map_err(failed)?;
+            return self.restart(HeldNode(member)).await.map(|()| answer);
         }
+        // As with Docker: of several addresses, the one that leads to the manager.
+        let source = match request.advertise_addr.is_empty() {
+            true => self.on.host.source_for(&remotes[0]).await,
+            false => None,
+        };
         let mut settings = self.settings(
             &request.advertise_addr,
             &request.listen_addr,
             &request.data_path_addr,
             remotes.clone(),
+            source,
         )?;
         let hostname = &self.on.hostname;
         let availability = request.availability();
@@ -221,8 +271,7 @@ impl Node {
             .boxed()
         };
         let material = first_answer(&remotes, certificate).await?;
-        let identity = Identity::on(material.clone(), Arc::clone(&self.on.net))
-            .map_err(|error| internal(&error.into()))?;
+        let identity = Identity::on(material.clone(), Arc::clone(&self.on.net)).map_err(failed)?;
         settings.remotes = remotes.clone();
         let role = identity.role();
         let stored = Stored {
@@ -234,7 +283,7 @@ impl Node {
         *member = Some(
             self.enter(identity, stored, settings, begin)
                 .await
-                .map_err(|error| internal(&error))?,
+                .map_err(failed)?,
         );
         Ok(JoinClusterResponse {
             node_id,
@@ -242,28 +291,36 @@ impl Node {
         })
     }
 
-    /// A worker whose managers are all gone from where they were is told where they are now, and stays who it is.
-    async fn look_elsewhere(
-        &self,
-        member: Membership,
-        held: HeldNode,
-        remotes: Vec<String>,
-    ) -> Result<JoinClusterResponse, Status> {
-        let answer = JoinClusterResponse {
-            node_id: member.identity.node_id().to_string(),
-            role: member.identity.role().into(),
-        };
-        let mut settings = member.known.clone();
-        settings.remotes = remotes;
-        let saved = settings.save(&self.on.data_dir);
-        member.stop().await;
-        let resumed = self.resume(held).await;
-        if let Err(error) = &resumed {
-            let _ = self.fatal.try_send(format!("{error:#}"));
+    /// Stops what runs, and goes on from what is on disk. If that fails, the process ends.
+    async fn restart(&self, mut held: HeldNode) -> Result<(), Status> {
+        if let Some(member) = held.0.take() {
+            member.stop().await;
         }
-        saved.map_err(|error| internal(&error.into()))?;
-        resumed.map_err(|error| internal(&error))?;
-        Ok(answer)
+        self.resume(held).await.map_err(|error| {
+            let _ = self.fatal.try_send(format!("{error:#}"));
+            failed(error)
+        })
+    }
+
+    /// Lets a manager go on that waits for the unlock key.
+    ///
+    /// # Errors
+    /// It does not wait, or this is not its key.
+    pub async fn unlock(&self, key: &str) -> Result<(), Status> {
+        let held = self.hold().await;
+        if !self.is_locked() {
+            return Err(Status::failed_precondition("swarm is not locked"));
+        }
+        let key =
+            UnlockKey::parse(key).ok_or_else(|| Status::invalid_argument("invalid key string"))?;
+        self.keys.unlock(key).map_err(|error| match error {
+            KeyStoreError::Locked => Status::permission_denied(
+                "swarm could not be unlocked: invalid key provided (a manager that was off when \
+                 the key was rotated needs the one before)",
+            ),
+            other => failed(other),
+        })?;
+        self.restart(held).await
     }
 
     /// Saves who this node is, then starts what it does; undoes both when it cannot.
@@ -277,7 +334,7 @@ impl Node {
         let made = async {
             std::fs::create_dir_all(&self.on.data_dir)
                 .with_context(|| format!("making {}", self.on.data_dir.display()))?;
-            self.key_store().save(&stored)?;
+            self.keys.save(&stored)?;
             settings.save(&self.on.data_dir)?;
             self.start(identity, stored.data_key.clone(), settings, beginning)
                 .await
@@ -318,6 +375,8 @@ impl Node {
         let context = ManagerContext {
             identity,
             data_key,
+            key_store: self.keys.clone(),
+            remotes: settings.remotes.clone(),
             raft_dir: self.raft_dir(),
             disk: Arc::clone(&self.on.disk),
             threads: self.on.threads,
@@ -332,7 +391,6 @@ impl Node {
             context,
             known: settings,
             place,
-            key_store: self.key_store(),
             data_dir: self.on.data_dir.clone(),
             hostname: self.on.hostname.clone(),
             engine_labels: self.on.engine_labels.clone(),
@@ -354,10 +412,15 @@ impl Node {
     /// It is in none, or is a manager and `force` is not given.
     pub async fn leave(&self, force: bool) -> Result<LeaveClusterResponse, Status> {
         let mut slot = self.member.write().await;
-        let Some(member) = slot.as_mut() else {
-            return Err(outside());
-        };
-        if !force && member.identity.role() == NodeRole::Manager {
+        match (slot.is_some(), self.is_locked()) {
+            (false, false) => return Err(outside()),
+            (false, true) if !force => return Err(Status::failed_precondition(LEAVING_LOCKED)),
+            _ => {}
+        }
+        if !force
+            && let Some(member) = &*slot
+            && member.identity.role() == NodeRole::Manager
+        {
             // One that does not run may be the last as well.
             let others = member.with_manager(|manager| manager.voters() > 1);
             return Err(Status::failed_precondition(match others {
@@ -366,9 +429,9 @@ impl Node {
             }));
         }
         // First of all, so that nothing that fails from here on makes the node a member again.
-        Settings::leave(&self.on.data_dir).map_err(|error| internal(&error.into()))?;
-        member.leave().await;
-        if let Some(member) = slot.take() {
+        Settings::leave(&self.on.data_dir).map_err(failed)?;
+        if let Some(mut member) = slot.take() {
+            member.leave().await;
             member.stop().await;
         }
         self.slot.close(NOT_IN_A_SWARM);
@@ -420,7 +483,8 @@ impl Node {
         }
         (!left.is_empty()).then(|| {
             format!(
-                "containers or networks of the swarm are still on this node, and are removed when swarmd starts again: {}",
+                "containers or networks of the swarm are still on this node, and are removed when \
+                 swarmd starts again: {}",
                 left.join("; ")
             )
         })
@@ -533,43 +597,6 @@ impl Node {
         closed.map_err(Status::internal)
     }
 
-    /// Whom the programs in tasks are connected to.
-    pub async fn calls(&self) -> Vec<TaskCalls> {
-        let Ok(containers) = self.on.runtime.list().await else {
-            return Vec::new();
-        };
-        let running = containers.into_iter().filter_map(|container| {
-            match (container.owner, container.state) {
-                (Owner::Task(task), ContainerState::Running { pid }) => Some((task, pid)),
-                _ => None,
-            }
-        });
-        let running: Vec<_> = running.collect();
-        let read = tokio::task::spawn_blocking(move || {
-            let read = running.into_iter().map(|(task, pid)| TaskCalls {
-                task_id: task.to_string(),
-                connections: of_process(pid)
-                    .into_iter()
-                    .map(|(peer, count)| (peer.to_string(), count))
-                    .collect(),
-            });
-            read.collect()
-        });
-        read.await.unwrap_or_default()
-    }
-
-    /// Names of the cluster's networks that are on this node now.
-    pub async fn networks_by_id(&self) -> Option<BTreeMap<NetworkId, String>> {
-        let member = tokio::time::timeout(BUSY_MAX, self.member.read())
-            .await
-            .ok()?;
-        let held = member.as_ref()?.agent.held_networks().await;
-        let names = held
-            .into_iter()
-            .map(|(id, network)| (id, network.name().to_owned()));
-        Some(names.collect())
-    }
-
     /// Asks this node's manager something; `None` if there is none, or the node is entering or leaving a swarm. Changes of
     /// this machine's addresses are waited for: each container that starts is one.
     pub async fn ask_manager<T>(&self, look: impl FnOnce(&RunningManager) -> T) -> Option<T> {
@@ -577,131 +604,53 @@ impl Node {
         tokio::time::timeout(BUSY_MAX, asked).await.ok()?
     }
 
-    /// What `swarm info` shows.
-    pub fn info(&self) -> InfoResponse {
-        let mut info = InfoResponse {
-            state: LocalState::Inactive.into(),
-            hostname: self.on.hostname.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            now: Some(SystemTime::now().into()),
-            disks: self
-                .on
-                .host
-                .disk_use(&self.on.data_dir)
-                .into_iter()
-                .collect(),
-            ..Default::default()
-        };
-        // Whoever joins or leaves holds the lock until it is done: that is what is to be said then.
-        let Ok(member) = self.member.try_read() else {
-            info.set_state(LocalState::Pending);
-            return info;
-        };
-        let Some(member) = &*member else {
-            return info;
-        };
-        info.set_state(LocalState::Active);
-        info.node_id = member.identity.node_id().to_string();
-        info.cluster_id = member.identity.cluster_id().to_string();
-        info.set_role(member.identity.role());
-        let place = &member.place.settings;
-        info.advertise_addr = place.advertise_addr.to_string();
-        info.data_path_addr = place.data_path_addr.to_string();
-        info.error = self.troubles(member).join("; ");
-        info.managers = member.managers();
-        info.containers_running =
-            u32::try_from(member.agent.containers_running()).unwrap_or(u32::MAX);
-        info.certificate_expires = Some(member.identity.validity().not_after.into());
-        info.control_available = self.slot.is_open();
-        if let Some((nodes, managers)) = member.with_manager(RunningManager::counts) {
-            info.node_count = nodes;
-            info.manager_count = managers;
+    /// Its networks in the kernel.
+    pub fn dataplane(&self) -> Arc<dyn Dataplane> {
+        Arc::clone(&self.on.dataplane)
+    }
+
+    /// Its key file.
+    pub fn keys(&self) -> &KeyStore {
+        &self.keys
+    }
+
+    fn is_locked(&self) -> bool {
+        self.slot.refusal() == LOCKED
+    }
+
+    /// Refuses a node that is in a swarm.
+    fn check_outside(&self, member: Option<&Membership>) -> Result<(), Status> {
+        match member.is_some() || self.is_locked() {
+            true => Err(Status::failed_precondition(ALREADY)),
+            false => Ok(()),
         }
-        let level = member.with_manager(RunningManager::feature_level);
-        info.feature_level = level.unwrap_or_default();
-        info
     }
 
-    /// What keeps a member from taking part in its swarm now.
-    fn troubles(&self, member: &Membership) -> Vec<String> {
-        let local = self.on.host.addresses().unwrap_or_default();
-        let moved = member.known.place(&local).trouble;
-        let session = member.agent.session();
-        let session = session.borrow();
-        let unheard = match &session.last_error {
-            Some(error) if is_unheard(&session) => Some(format!(
-                "no manager has a session with this node (if all have new addresses, `swarm join` with one of them tells it): {error}"
-            )),
-            _ => None,
-        };
-        moved.into_iter().chain(unheard).collect()
-    }
-
-    /// The gateway bridge, and the overlay networks that a task of this node is on.
-    pub async fn local_networks(&self) -> Vec<LocalNetwork> {
-        let Some(member) = &*self.member.read().await else {
-            return Vec::new();
-        };
-        local_networks(&member.agent, &member.identity.node_id()).await
-    }
-
-    /// What the registry says of an image now.
-    ///
-    /// # Errors
-    /// There is no such image, or no such registry.
-    pub async fn resolve_image(
-        &self,
-        image: &str,
-        auth: Option<&RegistryAuth>,
-    ) -> Result<(String, Vec<Platform>), RuntimeError> {
-        self.on.runtime.resolve(image, auth).await
-    }
-
-    /// Starts a process in the container of a task of this node.
-    ///
-    /// # Errors
-    /// There is no such task here, or the process cannot be started.
-    pub async fn exec(&self, task: &str, config: ExecConfig) -> Result<ExecSession, Status> {
-        let member = self.member.read().await;
-        let agent = &member.as_ref().ok_or_else(outside)?.agent;
-        agent
-            .exec(task, config)
-            .await
-            .map_err(|error| agent_status(&error))
-    }
-
-    /// The output of a task of this node.
-    ///
-    /// # Errors
-    /// There is no such task here.
-    pub async fn logs(&self, task: &str, options: LogOptions) -> Result<LogStream, Status> {
-        let member = self.member.read().await;
-        let agent = &member.as_ref().ok_or_else(outside)?.agent;
-        agent
-            .logs(task, options)
-            .await
-            .map_err(|error| agent_status(&error))
-    }
-
-    fn key_store(&self) -> KeyStore {
-        KeyStore::new(self.on.data_dir.join("certificates"))
-    }
-
-    /// The addresses of this node, from what the user wrote.
+    /// The addresses of this node, from what the user wrote. `source` is advertised if it is one of them.
     fn settings(
         &self,
         advertise: &str,
         listen: &str,
         data_path: &str,
         remotes: Vec<String>,
+        source: Option<std::net::IpAddr>,
     ) -> Result<Settings, Status> {
         let local = self.on.host.addresses().map_err(|error| {
             Status::internal(format!("listing the addresses of this machine: {error}"))
         })?;
         let invalid = |error: address::AddressError| Status::invalid_argument(error.to_string());
         let advertise_text = advertise;
-        let advertise = address::advertise(advertise, &local).map_err(invalid)?;
-        let listen = address::listen(listen, &local).map_err(invalid)?;
+        let chosen = local.iter().find(|address| {
+            Some(address.addr) == source && !address::is_for_containers(&address.interface)
+        });
+        let advertise =
+            address::advertise(advertise, chosen.map_or(&local[..], std::slice::from_ref))
+                .map_err(invalid)?;
+        let mut listen = address::listen(listen, &local).map_err(invalid)?;
+        // Docker's clients say 0.0.0.0 for all addresses of both families.
+        if advertise.is_ipv6() && listen.ip().is_unspecified() {
+            listen.set_ip(std::net::Ipv6Addr::UNSPECIFIED.into());
+        }
         let (data_path_text, data_path) = if data_path.is_empty() {
             (advertise_text, advertise.ip())
         } else {
@@ -710,7 +659,8 @@ impl Node {
         };
         if !local.iter().any(|address| address.addr == data_path) && !data_path.is_loopback() {
             return Err(Status::invalid_argument(format!(
-                "the data path address must be one of this machine's, and {data_path} is not - specify one with --data-path-addr"
+                "the data path address must be one of this machine's, and {data_path} is not - \
+                 specify one with --data-path-addr"
             )));
         }
         let mut settings = Settings::new(advertise, listen, data_path, remotes);
@@ -731,7 +681,7 @@ impl Node {
     fn forget(&self) -> anyhow::Result<()> {
         // The settings first: without them nothing is resumed.
         Settings::remove(&self.on.data_dir)?;
-        self.key_store().wipe()?;
+        self.keys.wipe()?;
         for dir in [self.agent_dir(), self.raft_dir()] {
             remove_dir(&*self.on.disk, &dir)?;
         }
@@ -769,44 +719,6 @@ fn with_port(remote: &str) -> String {
     }
 }
 
-/// The gateway bridge with its own ID, then the overlay networks that exist here now. The bridge is the
-/// node's before the first task needs it; only then it gets a subnet, one that no network has.
-async fn local_networks(agent: &Agent, node: &NodeId) -> Vec<LocalNetwork> {
-    let mut networks = vec![LocalNetwork {
-        id: gateway_id(node),
-        name: GATEWAY_BRIDGE.to_owned(),
-        driver: "bridge".to_owned(),
-        scope: "local".to_owned(),
-        subnets: agent.gateway_subnet().into_iter().collect(),
-        ..LocalNetwork::default()
-    }];
-    for network in agent.held_networks().await.into_values() {
-        let spec = network.spec.clone().unwrap_or_default();
-        let pools = network
-            .subnets
-            .iter()
-            .filter_map(|subnet| subnet.pool.as_ref());
-        networks.push(LocalNetwork {
-            id: network.id.clone(),
-            name: spec.annotations.unwrap_or_default().name,
-            driver: spec.driver,
-            scope: "swarm".to_owned(),
-            subnets: pools.map(|pool| pool.subnet.clone()).collect(),
-            internal: spec.internal,
-            network: Some(network),
-        });
-    }
-    networks
-}
-
-/// The node's own bridge has an ID of the node's own: the same one for as long as the node is a member.
-fn gateway_id(node: &NodeId) -> String {
-    let digest = Sha256::digest(format!("{GATEWAY_BRIDGE} {node}"));
-    swarm_proto::id::encode(u128::from_be_bytes(
-        digest[..16].try_into().expect("a SHA-256 has 32 bytes"),
-    ))
-}
-
 /// A runtime's error as gRPC says it.
 pub fn runtime_status(error: &RuntimeError) -> Status {
     let text = error.to_string();
@@ -821,27 +733,13 @@ pub fn runtime_status(error: &RuntimeError) -> Status {
     }
 }
 
-fn agent_status(error: &AgentError) -> Status {
-    match error {
-        AgentError::Runtime(error) => runtime_status(error),
-        AgentError::NoSuchTask(_) => Status::not_found(error.to_string()),
-        AgentError::Ambiguous(_) | AgentError::SeveralTasks { .. } => {
-            Status::invalid_argument(error.to_string())
-        }
-        AgentError::NotRunning { .. } | AgentError::NeverRan { .. } => {
-            Status::failed_precondition(error.to_string())
-        }
-        AgentError::Stopped => Status::unavailable(error.to_string()),
-        AgentError::Local(_) | AgentError::Network(_) => Status::internal(error.to_string()),
-    }
-}
-
 fn outside() -> Status {
     Status::failed_precondition(OUTSIDE)
 }
 
-fn internal(error: &anyhow::Error) -> Status {
-    Status::internal(format!("{error:#}"))
+/// What should not have happened, with its causes.
+pub(crate) fn failed(error: impl Into<anyhow::Error>) -> Status {
+    Status::internal(format!("{:#}", error.into()))
 }
 
 /// Whether the node has tried to find a manager, in vain.
@@ -849,11 +747,17 @@ fn is_unheard(session: &SessionState) -> bool {
     session.manager.is_none() && session.last_error.is_some()
 }
 
+/// The same, or the one that it has found has no leader.
+fn is_cut_off(session: &SessionState) -> bool {
+    is_unheard(session) || (session.manager.is_some() && !session.is_heard())
+}
+
 /// Why a manager that somebody wants to join did not answer, and what to look at.
 fn unreached(remote: &str, error: &JoinError) -> String {
     let port = remote.rsplit_once(':').map_or(remote, |(_, port)| port);
     format!(
-        "{}; is that a manager of the swarm, and does its firewall let this node in on TCP port {port}?",
+        "{}; is that a manager of the swarm, and does its firewall let this node in on TCP port \
+         {port}?",
         chain(error)
     )
 }

@@ -4,7 +4,7 @@
 //! manager, and whom the cluster lets in, as the session tells. Without either, every connection is refused. One whose
 //! certificate is revoked is ended at once, whatever passes on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
@@ -18,9 +18,10 @@ use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
 use swarm_agent::session::SessionState;
 use swarm_docker as docker;
 use swarm_identity::docker::{Client, DockerServer, Fingerprint, client_of, request_server};
-use swarm_identity::{Identity, Renewal};
+use swarm_identity::{Identity, Person, Renewal};
 use swarm_proto::ClusterId;
 use swarm_proto::errors::chain;
+use swarm_proto::v1::{Author, Rights};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -58,12 +59,12 @@ pub struct Remote {
 struct Access {
     /// With the cluster whose it is.
     server: Option<(DockerServer, ClusterId)>,
-    clients: BTreeSet<Fingerprint>,
+    clients: BTreeMap<Fingerprint, Rights>,
 }
 
 impl Access {
     fn admits(&self, client: &Client) -> bool {
-        self.server.is_some() && self.clients.contains(&client.fingerprint)
+        self.server.is_some() && self.clients.contains_key(&client.fingerprint)
     }
 }
 
@@ -108,9 +109,17 @@ impl Remote {
         loop {
             let info = session.borrow_and_update().info.clone();
             if let Some(info) = info {
-                let known = info.docker_clients.iter();
-                let clients: BTreeSet<Fingerprint> = known
-                    .filter_map(|known| known[..].try_into().ok())
+                let admins = info
+                    .docker_clients
+                    .into_iter()
+                    .map(|known| (known, Some(Rights::default())));
+                let others = info
+                    .restricted_clients
+                    .into_iter()
+                    .map(|known| (known.fingerprint, known.rights));
+                let clients: BTreeMap<Fingerprint, Rights> = admins
+                    .chain(others)
+                    .filter_map(|(known, rights)| Some((known[..].try_into().ok()?, rights?)))
                     .collect();
                 self.access.send_if_modified(|access| {
                     let news = access.clients != clients;
@@ -132,13 +141,15 @@ impl Remote {
         mut managers: watch::Receiver<Vec<String>>,
     ) {
         let mut moved = self.moved.subscribe();
+        let mut renewed = identity.changed();
         let mut retry = START_RETRY;
         let mut known = None;
         let mut since = Instant::now();
         loop {
             moved.borrow_and_update();
             let addrs = managers.borrow_and_update().clone();
-            let wanted = names();
+            // Of another root, it is another one.
+            let wanted = (names(), identity.root_digest());
             let wait = match &known {
                 Some((names, validity)) if *names == wanted => {
                     let validity: &swarm_identity::Validity = validity;
@@ -151,7 +162,7 @@ impl Remote {
                 _ => Duration::ZERO,
             };
             if wait.is_zero() {
-                match request(identity, &addrs, &wanted).await {
+                match request(identity, &addrs, &wanted.0).await {
                     Ok(server) => {
                         if !server.refused.is_empty() {
                             tracing::warn!(
@@ -176,6 +187,7 @@ impl Remote {
             tokio::select! {
                 () = tokio::time::sleep(if wait.is_zero() { retry } else { wait }) => {}
                 Ok(()) = moved.changed() => {}
+                Ok(()) = renewed.changed() => {}
                 Ok(()) = managers.changed(), if wait.is_zero() => {}
             }
             if wait.is_zero() {
@@ -199,7 +211,9 @@ impl Remote {
             let Some(mut accepting) = accepting else {
                 return std::future::pending().await;
             };
-            let client = docker::Client::new(accepting.next().await);
+            let connection = accepting.next().await;
+            let person = Arc::clone(&connection.person);
+            let client = docker::Client::new(connection).of(Some(person));
             Some((Ok(client), Some(accepting)))
         })
     }
@@ -318,11 +332,26 @@ async fn handshake(
         .and_then(<[_]>::first)
         .ok_or("it has no certificate")?;
     let client = client_of(certificate, &cluster).map_err(|error| error.to_string())?;
-    if !access.borrow().admits(&client) {
-        return Err(format!("the certificate of {} was revoked", client.name));
-    }
+    let rights = access.borrow().clients.get(&client.fingerprint).cloned();
+    let rights = rights.ok_or_else(|| format!("the certificate of {} was revoked", client.name))?;
+    let from = stream
+        .get_ref()
+        .0
+        .peer_addr()
+        .map_err(text)?
+        .ip()
+        .to_canonical()
+        .to_string();
+    let person = Arc::new(Person {
+        author: Author {
+            name: client.name.clone(),
+            from,
+        },
+        rights,
+    });
     tracing::debug!(name = client.name, "client of Docker's API");
     Ok(RemoteConnection {
+        person,
         stream,
         _guard: AbortOnDropHandle::new(tokio::spawn(guard(access, client, socket))),
         _place: place,
@@ -344,6 +373,7 @@ async fn guard(mut access: watch::Receiver<Access>, client: Client, socket: Owne
 /// A connection of a person whom the cluster lets in.
 #[derive(Debug)]
 pub struct RemoteConnection {
+    person: Arc<Person>,
     stream: TlsStream<TcpStream>,
     _guard: AbortOnDropHandle<()>,
     _place: OwnedSemaphorePermit,

@@ -18,6 +18,8 @@ use tonic::service::Routes;
 pub const NOT_IN_A_SWARM: &str = "This node is not a swarm manager. Use \"swarm init\" or \"swarm join\" to connect this node to swarm and try again.";
 /// On a worker.
 pub const WORKER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
+/// On a manager that waits for the unlock key.
+pub const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"swarm unlock\" to unlock it.";
 /// On a manager that is not there yet.
 pub const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
 
@@ -62,6 +64,15 @@ pub struct Switch {
 }
 
 impl Switch {
+    /// With further services of the node's own.
+    #[must_use]
+    pub fn with(self, add: impl FnOnce(Routes) -> Routes) -> Self {
+        Self {
+            own: add(self.own),
+            ..self
+        }
+    }
+
     /// `own_prefixes` are the paths ("/swarm.v1.NodeLocal/") that `own` serves.
     #[must_use]
     pub fn new(own: Routes, own_prefixes: &'static [&'static str], manager: ManagerSlot) -> Self {

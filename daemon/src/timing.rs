@@ -28,3 +28,16 @@ pub(crate) const OWN_API_MAX: Duration = Duration::from_secs(5);
 pub(crate) const BUSY_MAX: Duration = Duration::from_secs(1);
 /// For everything to end in order when the process is told to stop. Then it ends all the same.
 pub const STOP_MAX: Duration = Duration::from_secs(20);
+
+/// For another manager to say what it has. Shorter: one on a slow line is taken for lost.
+pub(crate) const REPLICA_MAX: Duration = Duration::from_secs(4);
+/// For a read that shows whether there is a quorum: longer than an election.
+pub(crate) const QUORUM_MAX: Duration = Duration::from_secs(2);
+/// Between two questions to the managers that are missed. Longer: former managers act on an old state for longer.
+pub(crate) const EPOCH_LOOK: Duration = Duration::from_secs(2);
+/// After a backup that was not written, at most; and between two looks at the clock, which may jump.
+pub(crate) const BACKUP_RETRY: Duration = Duration::from_secs(60);
+/// For a new build to say whether it runs on this node.
+pub(crate) const CHECK_MAX: Duration = Duration::from_secs(30);
+/// Longest trial of a build.
+pub(crate) const TRIAL_MAX: Duration = Duration::from_secs(3600);

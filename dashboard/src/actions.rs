@@ -48,6 +48,7 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), R
         spec.mode = Some(ServiceMode {
             mode: Some(Mode::Replicated(ReplicatedMode {
                 replicas: Some(replicas),
+                autoscale: None,
             })),
         });
         Ok(())

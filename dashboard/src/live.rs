@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use swarm_insight::Place;
-use swarm_insight::report::Facts;
+use swarm_insight::report::{Facts, Hosts};
+use swarm_insight::{Place, ask_hosts};
 use swarm_manager::clock::system_clock;
 use swarm_store::WatchError;
 use tokio::sync::broadcast;
@@ -27,6 +27,8 @@ const WAITING: usize = 64;
 pub struct Live {
     place: Arc<dyn Place>,
     running: Mutex<Option<Running>>,
+    /// What the nodes have said last.
+    hosts: Mutex<Hosts>,
 }
 
 struct Running {
@@ -45,6 +47,7 @@ impl Live {
     pub fn new(place: Arc<dyn Place>) -> Arc<Self> {
         Arc::new(Self {
             place,
+            hosts: Mutex::default(),
             running: Mutex::default(),
         })
     }
@@ -83,14 +86,32 @@ impl Live {
             members: ground.consensus.members(),
             leader: leadership.leader.map(|leader| leader.node_id),
             outdated,
-            ..Facts::default()
+            hosts: self.hosts.lock().clone(),
         };
         let state = ground.consensus.store().state();
         let looked = tokio::task::spawn_blocking(move || model(&state, system_clock()(), &facts));
         looked.await.ok()
     }
 
+    /// Asks the nodes again and again, aside: a silent one must not hold up the page.
+    async fn ask(self: Arc<Self>) {
+        self.hosts.lock().clear();
+        while let Ok(ground) = self.place.ground().await {
+            let mut hosts = ask_hosts(
+                &*self.place,
+                &ground.consensus.store().state(),
+                &system_clock(),
+            )
+            .await;
+            drop(ground);
+            hosts.retain(|_, answer| answer.is_ok());
+            *self.hosts.lock() = hosts;
+            tokio::time::sleep(ANYWAY).await;
+        }
+    }
+
     async fn follow(self: Arc<Self>, known: Arc<Mutex<Model>>, news: broadcast::Sender<Bytes>) {
+        let _asking = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).ask()));
         loop {
             if self.ends(&news) {
                 return;

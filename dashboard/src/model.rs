@@ -103,7 +103,7 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             json!({"name": network.name(), "subnets": subnets}),
         );
     }
-    // By the cause and not by its text, which has times.
+    // The text about a service has times: the page takes its cause instead.
     let findings = report(&view, facts).findings.into_iter();
     let findings: Vec<Value> = findings
         .filter(|finding| finding.severity() != Severity::Note)
@@ -111,6 +111,7 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             json!({
                 "error": finding.severity() == Severity::Error,
                 "subject": finding.subject,
+                "text": if finding.subject.starts_with("service ") { "" } else { &finding.text },
                 "advice": finding.advice,
             })
         })

@@ -112,9 +112,9 @@ function Findings({ open }) {
     const found = section && all(section).find((object) => object.name === name);
     return found && { section, id: found.id };
   };
-  const cause = ({ subject }) => {
+  const cause = ({ subject, text }) => {
     const found = all("services").find((service) => subject === `service ${service.name}`);
-    return found?.trouble ?? "";
+    return found?.trouble ?? text;
   };
   return html`<section class="card" aria-labelledby="findings"><h2 id="findings">What needs somebody</h2>
     <ul class="findings">${findings.map((finding) => html`<li key=${finding.id} class=${finding.error ? "error" : ""}>
@@ -152,6 +152,15 @@ function Service({ service, open, say }) {
       <button disabled=${busy} aria-label="One replica more of ${service.name}" onClick=${() => scale(1)}>+</button>`}</div>
     <div class="more soft">${service.image} ${service.ports.join(" ")} ${service.updating ? "· updating" : ""}</div>
     ${service.trouble && html`<div class="more ${serviceMood(service)}">${service.trouble}</div>`}</div>`;
+}
+
+function Networks({ open, has }) {
+  const networks = all("networks").filter(has).sort(byName);
+  if (!networks.length) return null;
+  return html`<section class="card" aria-labelledby="networks"><h2 id="networks">Networks</h2>
+    ${networks.map((network) => html`<div key=${network.id} class="service">
+      <h3><button class="plain" onClick=${() => open({ section: "networks", id: network.id })}>${network.name}</button></h3>
+      <div class="more soft">${network.subnets.join(", ")}</div></div>`)}</section>`;
 }
 
 function useEvery(seconds, read, parts) {
@@ -332,6 +341,7 @@ function App() {
       <div class="two">
         <section class="card" aria-labelledby="services"><h2 id="services">Services</h2>${services.length ? services.map((service) => html`<${Service} key=${service.id} service=${service} open=${setWhat} say=${say} />`) : html`<p class="soft">${word ? "None of this name." : "None yet: swarm service create --name web nginx"}</p>`}</section>
         <div class="two" style="grid-template-columns:1fr;align-content:start"><${Talk} open=${setWhat} />
+          <${Networks} open=${setWhat} has=${has} />
           <section class="card" aria-labelledby="events"><h2 id="events">The last hour</h2><${Events} /></section></div>
       </div></main>`}
     ${what && html`<${CloseUp} what=${what} open=${setWhat} close=${() => setWhat(null)} say=${say} />`}`;

@@ -40,6 +40,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "network {{ $labels.network }} has few addresses left"}
+      - alert: SwarmNetworkBroken
+        expr: swarm_network_faults > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has found a broken path: swarm net check"}
       - alert: SwarmDiskFull
         expr: 1 - swarm_disk_free_bytes / swarm_disk_bytes > 0.8
         for: 5m

@@ -135,10 +135,14 @@ static SLED_SYNCED: AtomicU64 = AtomicU64::new(0);
 
 /// In the place of libc's, for sled, which takes it for a sync of the range: here it is one, of the
 /// whole file, with its length. Nothing else of a node calls it. The linker takes what a program
-/// defines before what libc does.
+/// defines before what libc does; for a static program it is told to (`daemon/build.rs`).
 // SAFETY: the signature is libc's, and so is all that a caller may rely on: what was written is on
 // its way to the disk, or there is an error.
-#[unsafe(no_mangle)]
+#[cfg_attr(not(target_feature = "crt-static"), unsafe(no_mangle))]
+#[cfg_attr(
+    target_feature = "crt-static",
+    unsafe(export_name = "__wrap_sync_file_range")
+)]
 pub extern "C" fn sync_file_range(
     file: libc::c_int,
     _offset: libc::off64_t,
@@ -161,7 +165,8 @@ pub extern "C" fn sync_file_range(
 /// As libc's: both are strings that end with a zero.
 // SAFETY: does what libc's does, by another of its functions; then at most fails where libc's would
 // not, as it may.
-#[unsafe(no_mangle)]
+#[cfg_attr(not(target_feature = "crt-static"), unsafe(no_mangle))]
+#[cfg_attr(target_feature = "crt-static", unsafe(export_name = "__wrap_rename"))]
 pub unsafe extern "C" fn rename(from: *const libc::c_char, to: *const libc::c_char) -> libc::c_int {
     SLED_SYNCED.fetch_add(1, Ordering::Relaxed);
     // SAFETY: the caller's strings, for the same use.

@@ -31,15 +31,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use swarm_agent::containers::Containers;
+use swarm_identity::{ConnectionInfo, Person};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
+use swarm_proto::v1::recovery_client::RecoveryClient;
 use swarm_proto::v1::{
     ClusterContainer, ListClusterContainersRequest, ListNetworksRequest, ListNodesRequest,
     ListServicesRequest, ListTasksRequest, Network, Node, Service, Task,
 };
 use tonic::Status;
+use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::answer::Refusal;
@@ -55,18 +58,32 @@ pub type Services = BoxCloneSyncService<
     Infallible,
 >;
 
+/// The same services, which take every request as this person's, unless it is somebody's already.
+#[must_use]
+pub fn on_behalf_of(person: Arc<Person>, services: Services) -> Services {
+    BoxCloneSyncService::new(services.map_request(
+        move |mut request: http::Request<tonic::body::Body>| {
+            request
+                .extensions_mut()
+                .get_or_insert_with(|| ConnectionInfo::local(Arc::clone(&person)));
+            request
+        },
+    ))
+}
+
 /// Most objects of one page of a list; a page ends earlier when a message is full.
 const PAGE_SIZE: u32 = 5_000;
 
 /// What answers requests.
+#[derive(Clone)]
 pub struct Api {
     services: Services,
     containers: Option<Containers>,
     about: About,
-    events: EventLog,
+    events: Arc<EventLog>,
     nodes: Option<Arc<dyn Nodes>>,
-    placing: tokio::sync::Mutex<()>,
-    shared: SharedAnswers,
+    placing: Arc<tokio::sync::Mutex<()>>,
+    shared: Arc<SharedAnswers>,
 }
 
 /// What the engine says of itself.
@@ -86,10 +103,10 @@ impl Api {
             services,
             containers,
             about,
-            events: EventLog::default(),
+            events: Arc::default(),
             nodes: None,
-            placing: tokio::sync::Mutex::default(),
-            shared: SharedAnswers::default(),
+            placing: Arc::default(),
+            shared: Arc::default(),
         }
     }
 
@@ -98,6 +115,22 @@ impl Api {
     pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
         let nodes = Some(nodes);
         Self { nodes, ..self }
+    }
+
+    /// The same for one person. Without `containers`, nothing of this node's own is seen or changed.
+    pub(crate) fn for_person(&self, person: &Arc<Person>, containers: bool) -> Self {
+        let api = self.clone();
+        Self {
+            services: on_behalf_of(Arc::clone(person), api.services),
+            containers: api.containers.filter(|_| containers),
+            ..api
+        }
+    }
+
+    /// The ways back from a loss, and from a lock.
+    #[must_use]
+    pub fn recovery(&self) -> RecoveryClient<Services> {
+        RecoveryClient::new(self.services.clone())
     }
 
     /// The API of the cluster's nodes.

@@ -84,6 +84,14 @@ const STREAMS_MAX: u32 = 16 << 10;
 /// # Errors
 /// As for [`ask`].
 pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, Refusal> {
+    Ok(NodeLocalClient::new(channel(nodes, node_id).await?).max_decoding_message_size(MESSAGE_MAX))
+}
+
+/// The connection under [`local`], for the node's other services.
+///
+/// # Errors
+/// As for [`ask`].
+pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Refusal> {
     let request = Request::post(GRPC)
         .header(CONNECTION, "Upgrade")
         .header(UPGRADE, "h2c")
@@ -112,8 +120,7 @@ pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<C
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     let channel = endpoint.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| lost(&error))?;
-    Ok(NodeLocalClient::new(channel).max_decoding_message_size(MESSAGE_MAX))
+    channel.map_err(|error| lost(&error))
 }
 
 /// Answers [`local`]: the connection of the request speaks gRPC from now on.

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use http::Method;
+use swarm_identity::person::Need;
 
 use crate::answer::Reply;
 use crate::call::Call;
@@ -18,6 +19,8 @@ pub struct Route {
     handler: Handler,
     /// Its answers only depend on what the managers have.
     pub(crate) is_shared: bool,
+    /// What a person must have. Unless the table says otherwise: no limits for looking, and the role admin for all else.
+    pub(crate) need: Need,
 }
 
 /// `pattern` has variables: "{id}" is one part of the path, "{name*}" one or more, as for names of images.
@@ -26,6 +29,11 @@ where
     F: Future<Output = Reply> + Send + 'static,
 {
     Route {
+        need: if method.is_safe() {
+            Need::ReadAll
+        } else {
+            Need::Admin
+        },
         method,
         pattern: parts(pattern),
         handler: Box::new(move |call| Box::pin(handler(call))),
@@ -59,6 +67,24 @@ impl Route {
     pub fn shared(self) -> Self {
         Self {
             is_shared: true,
+            ..self
+        }
+    }
+
+    /// It only calls the node's gRPC services, which check the person's rights themselves.
+    #[must_use]
+    pub fn checked_behind(self) -> Self {
+        Self {
+            need: Need::Read,
+            ..self
+        }
+    }
+
+    /// It reads files or processes, which may hold secrets.
+    #[must_use]
+    pub fn for_admins(self) -> Self {
+        Self {
+            need: Need::Admin,
             ..self
         }
     }

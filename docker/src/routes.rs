@@ -9,14 +9,14 @@ use crate::system;
 /// What `docker.sock` serves.
 pub fn of_node() -> Vec<Route> {
     let own = vec![
-        get("/info", system::info),
+        get("/info", system::info).checked_behind(),
         get("/events", events::stream),
         get("/system/df", system::disk_usage),
-        get("/networks", networks::list),
-        post("/networks/create", networks::create),
+        get("/networks", networks::list).checked_behind(),
+        post("/networks/create", networks::create).checked_behind(),
         post("/networks/prune", networks::prune),
-        get("/networks/{id}", networks::inspect),
-        delete("/networks/{id}", networks::remove),
+        get("/networks/{id}", networks::inspect).checked_behind(),
+        delete("/networks/{id}", networks::remove).checked_behind(),
         post("/networks/{id}/connect", node::networks::connect),
         post("/networks/{id}/disconnect", node::networks::disconnect),
         // This node's containers
@@ -36,12 +36,12 @@ pub fn of_node() -> Vec<Route> {
         post("/containers/{id}/attach", attach::attach),
         post("/containers/{id}/resize", attach::resize),
         get("/containers/{id}/logs", containers::logs),
-        get("/containers/{id}/top", containers::top),
+        get("/containers/{id}/top", containers::top).for_admins(),
         get("/containers/{id}/stats", stats::stats),
         get("/containers/{id}/changes", containers::changes),
-        get("/containers/{id}/export", archive::export),
-        head("/containers/{id}/archive", archive::stat),
-        get("/containers/{id}/archive", archive::read),
+        get("/containers/{id}/export", archive::export).for_admins(),
+        head("/containers/{id}/archive", archive::stat).for_admins(),
+        get("/containers/{id}/archive", archive::read).for_admins(),
         put("/containers/{id}/archive", archive::write),
         // "box/database" is a link.
         delete("/containers/{id*}", containers::remove),
@@ -53,12 +53,12 @@ pub fn of_node() -> Vec<Route> {
         get("/images/json", images::list),
         post("/images/create", images::create),
         post("/images/load", images::load),
-        get("/images/get", images::save),
+        get("/images/get", images::save).for_admins(),
         get("/images/search", images::search),
         post("/images/prune", images::prune),
         get("/images/{name*}/json", images::inspect),
         get("/images/{name*}/history", images::history),
-        get("/images/{name*}/get", images::save),
+        get("/images/{name*}/get", images::save).for_admins(),
         post("/images/{name*}/tag", images::tag),
         post("/images/{name*}/push", images::push),
         delete("/images/{name*}", images::remove),
@@ -69,7 +69,7 @@ pub fn of_node() -> Vec<Route> {
         get("/volumes/{name}", volumes::inspect),
         delete("/volumes/{name}", volumes::remove),
     ];
-    everywhere().into_iter().chain(own).collect()
+    everywhere().chain(own).collect()
 }
 
 /// What `cluster.sock` serves.
@@ -104,12 +104,12 @@ pub fn of_cluster() -> Vec<Route> {
         post("/containers/{id*}/resize", cluster::containers::pass_on),
         post("/containers/{id*}/exec", cluster::containers::pass_on),
         get("/containers/{id*}/logs", cluster::containers::pass_on),
-        get("/containers/{id*}/top", cluster::containers::pass_on),
+        get("/containers/{id*}/top", cluster::containers::pass_on).for_admins(),
         get("/containers/{id*}/stats", cluster::containers::pass_on),
         get("/containers/{id*}/changes", cluster::containers::pass_on),
-        get("/containers/{id*}/export", cluster::containers::pass_on),
-        get("/containers/{id*}/archive", cluster::containers::pass_on),
-        head("/containers/{id*}/archive", cluster::containers::pass_on),
+        get("/containers/{id*}/export", cluster::containers::pass_on).for_admins(),
+        get("/containers/{id*}/archive", cluster::containers::pass_on).for_admins(),
+        head("/containers/{id*}/archive", cluster::containers::pass_on).for_admins(),
         put("/containers/{id*}/archive", cluster::containers::pass_on),
         post("/exec/{id}/start", cluster::containers::pass_process),
         post("/exec/{id}/resize", cluster::containers::pass_process),
@@ -117,12 +117,12 @@ pub fn of_cluster() -> Vec<Route> {
         get("/images/json", cluster::images::list),
         post("/images/create", cluster::images::pull),
         post("/images/load", cluster::images::load),
-        get("/images/get", cluster::images::save),
+        get("/images/get", cluster::images::save).for_admins(),
         get("/images/search", images::search),
         post("/images/prune", cluster::images::prune),
         get("/images/{name*}/json", cluster::images::inspect),
         get("/images/{name*}/history", cluster::images::inspect),
-        get("/images/{name*}/get", cluster::images::save),
+        get("/images/{name*}/get", cluster::images::save).for_admins(),
         post("/images/{name*}/tag", cluster::images::tag),
         post("/images/{name*}/push", cluster::images::push),
         delete("/images/{name*}", cluster::images::remove),
@@ -132,12 +132,12 @@ pub fn of_cluster() -> Vec<Route> {
         get("/volumes/{name*}", cluster::volumes::inspect),
         delete("/volumes/{name*}", cluster::volumes::remove),
     ];
-    everywhere().into_iter().chain(own).collect()
+    everywhere().chain(own).collect()
 }
 
 /// What both serve: the managers answer it, or nobody does.
-fn everywhere() -> Vec<Route> {
-    vec![
+fn everywhere() -> impl Iterator<Item = Route> {
+    let routes = vec![
         head("/_ping", system::ping),
         get("/_ping", system::ping),
         get("/version", system::version),
@@ -181,5 +181,6 @@ fn everywhere() -> Vec<Route> {
         post("/session", absent::build),
         post(crate::nodes::GRPC, crate::nodes::grpc),
         post("/commit", absent::commit),
-    ]
+    ];
+    routes.into_iter().map(Route::checked_behind)
 }

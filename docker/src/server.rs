@@ -10,12 +10,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use http::header::{HeaderName, HeaderValue, SERVER};
-use http::{Method, Request};
+use http::{Method, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
+use swarm_identity::Person;
+use swarm_identity::person::Need;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -39,6 +41,8 @@ const HEADERS_MAX: usize = 1 << 20;
 pub struct Client {
     stream: Box<dyn Io>,
     gone: Option<BoxFuture<'static, ()>>,
+    /// `None` = a manager, which has checked whom it asks for.
+    person: Option<Arc<Person>>,
 }
 
 impl fmt::Debug for Client {
@@ -48,11 +52,18 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
+    /// The same, with the rights and the name of this person.
+    #[must_use]
+    pub fn of(self, person: Option<Arc<Person>>) -> Self {
+        Self { person, ..self }
+    }
+
     /// One who has said all is taken for gone.
     pub fn new(stream: impl Io + 'static) -> Self {
         Self {
             stream: Box::new(stream),
             gone: None,
+            person: None,
         }
     }
 
@@ -64,6 +75,7 @@ impl Client {
         Self {
             stream: Box::new(stream),
             gone: Some(gone.boxed()),
+            person: None,
         }
     }
 }
@@ -120,8 +132,8 @@ async fn accept(
 
 async fn connected(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
     let service = service_fn(move |request| {
-        let (api, routes) = (Arc::clone(&api), Arc::clone(&routes));
-        async move { Ok::<_, Infallible>(answered(request, api, &routes).await) }
+        let (api, routes, person) = (Arc::clone(&api), Arc::clone(&routes), client.person.clone());
+        async move { Ok::<_, Infallible>(answered(request, api, &routes, person).await) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -144,9 +156,14 @@ async fn connected(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
     }
 }
 
-async fn answered(request: Request<Incoming>, api: Arc<Api>, routes: &[Route]) -> Answer {
+async fn answered(
+    request: Request<Incoming>,
+    api: Arc<Api>,
+    routes: &[Route],
+    person: Option<Arc<Person>>,
+) -> Answer {
     let version = api.version().to_owned();
-    let mut answer = match handled(request, api, routes).await {
+    let mut answer = match handled(request, api, routes, person).await {
         Ok(answer) => answer,
         Err(refusal) => refusal.into(),
     };
@@ -163,7 +180,12 @@ async fn answered(request: Request<Incoming>, api: Arc<Api>, routes: &[Route]) -
     answer
 }
 
-async fn handled(mut request: Request<Incoming>, api: Arc<Api>, routes: &[Route]) -> Reply {
+async fn handled(
+    mut request: Request<Incoming>,
+    api: Arc<Api>,
+    routes: &[Route],
+    person: Option<Arc<Person>>,
+) -> Reply {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let path = path.into_owned();
     let mut path: &str = path.trim_start_matches('/');
@@ -174,6 +196,10 @@ async fn handled(mut request: Request<Incoming>, api: Arc<Api>, routes: &[Route]
     }
     let Some((route, variables)) = router::find(routes, request.method(), path) else {
         return Err(Refusal::missing("page not found"));
+    };
+    let api = match &person {
+        Some(person) => Arc::new(admitted(&api, person, route, request.method(), path)?),
+        None => api,
     };
     let asks_upgrade =
         request.headers().contains_key(http::header::UPGRADE) && request.method() == Method::POST;
@@ -192,8 +218,34 @@ async fn handled(mut request: Request<Incoming>, api: Arc<Api>, routes: &[Route]
         body: Upload::new(body),
         upgrade,
     };
-    match route.is_shared {
+    match route.is_shared && person.is_none_or(|person| person.has(Need::ReadAll)) {
         true => shared::answer(route, call).await,
         false => route.call(call).await,
     }
+}
+
+/// What answers this request of a person who may make it.
+fn admitted(
+    api: &Api,
+    person: &Arc<Person>,
+    route: &Route,
+    method: &Method,
+    path: &str,
+) -> Result<Api, Refusal> {
+    let what = format!("{method} /{path}");
+    if let Err(refusal) = person.check(route.need, &what) {
+        person.log(&format!("{what}: refused"));
+        return Err(Refusal::new(StatusCode::FORBIDDEN, refusal));
+    }
+    if !method.is_safe() {
+        person.log(&what);
+    }
+    Ok(api.for_person(
+        person,
+        person.has(if method.is_safe() {
+            Need::ReadAll
+        } else {
+            Need::Admin
+        }),
+    ))
 }

@@ -30,6 +30,7 @@ pub async fn ping(call: Call) -> Reply {
         (LocalState::Inactive, _) => "inactive",
         (LocalState::Pending, _) => "pending",
         (LocalState::Error, _) => "error",
+        (LocalState::Locked, _) => "locked",
         (LocalState::Active, NodeRole::Worker) => "active/worker",
         (LocalState::Active, NodeRole::Manager) => "active/manager",
     };
@@ -214,6 +215,7 @@ async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
         LocalState::Pending => "pending",
         LocalState::Active => "active",
         LocalState::Error => "error",
+        LocalState::Locked => "locked",
     };
     let address = info.advertise_addr.rsplit_once(':');
     let address = address.map_or("", |(host, _)| host.trim_matches(['[', ']']));

@@ -14,6 +14,7 @@ use tonic::metadata::MetadataValue;
 use tower::{Layer, Service};
 
 use crate::caller::{Caller, ConnectionInfo, PeerIdentity};
+use crate::person::Need::{self, Admin, Deploy, Read, ReadAll};
 
 /// Who may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,17 +23,19 @@ pub enum Allowed {
     Anyone,
     /// Any node.
     Node,
+    /// Any node by its certificate, removed ones too. The method says to those no more than they may know.
+    Certified,
     /// Managers.
     Manager,
     /// Managers by their certificate, former ones too: they ask whether they still are, and
     /// the method itself answers by the newest state.
     Former,
-    /// Managers, and root on this machine.
-    ManagerOrLocal,
-    /// Any node, and root on this machine.
+    /// Managers, and people who have this.
+    ManagerOrLocal(Need),
+    /// Any node, and all people.
     NodeOrLocal,
-    /// Root on this machine.
-    Local,
+    /// People who have this.
+    Local(Need),
 }
 
 /// Every method that is served, with who may call it.
@@ -46,6 +49,9 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Attachments/Detach", Allowed::Node),
     ("/swarm.v1.Tasks/Forgotten", Allowed::Node),
     ("/swarm.v1.Tasks/GetFile", Allowed::Node),
+    ("/swarm.v1.Tasks/ReportUsage", Allowed::Node),
+    ("/swarm.v1.Survivor/GetReplica", Allowed::Certified),
+    ("/swarm.v1.Survivor/HandOver", Allowed::Node),
     ("/swarm.v1.Relay/Open", Allowed::Node),
     ("/swarm.v1.Relay/Find", Allowed::Manager),
     ("/swarm.v1.Relay/Forward", Allowed::Manager),
@@ -60,86 +66,209 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Raft/Propose", Allowed::Manager),
     ("/swarm.v1.Raft/ReadIndex", Allowed::Manager),
     ("/swarm.v1.Raft/Members", Allowed::Manager),
-    ("/swarm.v1.Control/GetCluster", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UpdateCluster", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetJoinTokens", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RotateJoinToken", Allowed::ManagerOrLocal),
+    (
+        "/swarm.v1.Control/GetCluster",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/UpdateCluster",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/GetJoinTokens",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/RotateJoinToken",
+        Allowed::ManagerOrLocal(Admin),
+    ),
     (
         "/swarm.v1.Control/CreateClientCertificate",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Admin),
     ),
     (
         "/swarm.v1.Control/RevokeClientCertificate",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Admin),
     ),
-    ("/swarm.v1.Control/GetStateMark", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetNode", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListNodes", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UpdateNode", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RemoveNode", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetService", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListServices", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/CreateService", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UpdateService", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RollbackService", Allowed::ManagerOrLocal),
+    (
+        "/swarm.v1.Control/GetUnlockKey",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/RotateRoot",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/ScheduleBackups",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/Rebalance",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/GetStateMark",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    ("/swarm.v1.Control/GetNode", Allowed::ManagerOrLocal(Read)),
+    ("/swarm.v1.Control/ListNodes", Allowed::ManagerOrLocal(Read)),
+    (
+        "/swarm.v1.Control/UpdateNode",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/RemoveNode",
+        Allowed::ManagerOrLocal(Admin),
+    ),
+    (
+        "/swarm.v1.Control/GetService",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/ListServices",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/CreateService",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UpdateService",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/RollbackService",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
     (
         "/swarm.v1.Control/GetServiceHistory",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Read),
     ),
-    ("/swarm.v1.Control/RemoveService", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetTask", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListTasks", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetNetwork", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListNetworks", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/CreateNetwork", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RemoveNetwork", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetSecret", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListSecrets", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/CreateSecret", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UpdateSecret", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RemoveSecret", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetConfig", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/ListConfigs", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/CreateConfig", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UpdateConfig", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/RemoveConfig", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/DeployStack", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/UndoStack", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Control/GetStackHistory", Allowed::ManagerOrLocal),
+    (
+        "/swarm.v1.Control/RemoveService",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    ("/swarm.v1.Control/GetTask", Allowed::ManagerOrLocal(Read)),
+    ("/swarm.v1.Control/ListTasks", Allowed::ManagerOrLocal(Read)),
+    (
+        "/swarm.v1.Control/GetNetwork",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/ListNetworks",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/CreateNetwork",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UpdateNetwork",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/RemoveNetwork",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    ("/swarm.v1.Control/GetSecret", Allowed::ManagerOrLocal(Read)),
+    (
+        "/swarm.v1.Control/ListSecrets",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/CreateSecret",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UpdateSecret",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/RemoveSecret",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    ("/swarm.v1.Control/GetConfig", Allowed::ManagerOrLocal(Read)),
+    (
+        "/swarm.v1.Control/ListConfigs",
+        Allowed::ManagerOrLocal(Read),
+    ),
+    (
+        "/swarm.v1.Control/CreateConfig",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UpdateConfig",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/RemoveConfig",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/DeployStack",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/UndoStack",
+        Allowed::ManagerOrLocal(Deploy),
+    ),
+    (
+        "/swarm.v1.Control/GetStackHistory",
+        Allowed::ManagerOrLocal(Read),
+    ),
     (
         "/swarm.v1.Control/ListClusterContainers",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(ReadAll),
     ),
     (
         "/swarm.v1.Control/CreateClusterContainer",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Admin),
     ),
     (
         "/swarm.v1.Control/UpdateClusterContainer",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Admin),
     ),
     (
         "/swarm.v1.Control/RemoveClusterContainer",
-        Allowed::ManagerOrLocal,
+        Allowed::ManagerOrLocal(Admin),
     ),
-    ("/swarm.v1.Control/Watch", Allowed::ManagerOrLocal),
-    ("/swarm.v1.Insight/Explain", Allowed::Local),
-    ("/swarm.v1.Insight/GetReport", Allowed::Local),
-    ("/swarm.v1.Insight/Forecast", Allowed::Local),
-    ("/swarm.v1.Insight/Events", Allowed::Local),
-    ("/swarm.v1.Insight/GetChanges", Allowed::Local),
-    ("/swarm.v1.Insight/GetPast", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Init", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Join", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Leave", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Info", Allowed::Local),
-    ("/swarm.v1.NodeLocal/ListLocalNetworks", Allowed::Local),
-    ("/swarm.v1.NodeLocal/ResolveImage", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Exec", Allowed::Local),
-    ("/swarm.v1.NodeLocal/Logs", Allowed::Local),
-    ("/swarm.v1.NodeLocal/ListCalls", Allowed::Local),
-    ("/swarm.v1.NodeLocal/OpenDashboard", Allowed::Local),
-    ("/swarm.v1.NodeLocal/CloseDashboard", Allowed::Local),
+    ("/swarm.v1.Control/Watch", Allowed::ManagerOrLocal(Read)),
+    ("/swarm.v1.Insight/Explain", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/GetReport", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/Forecast", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/Events", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/GetChanges", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/CheckNetworks", Allowed::Local(ReadAll)),
+    ("/swarm.v1.Insight/GetPast", Allowed::Local(ReadAll)),
+    ("/swarm.v1.NodeLocal/Init", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/Join", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/Leave", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/Info", Allowed::Local(Read)),
+    ("/swarm.v1.NodeLocal/CheckNode", Allowed::Local(Admin)),
+    (
+        "/swarm.v1.NodeLocal/ListLocalNetworks",
+        Allowed::Local(Read),
+    ),
+    ("/swarm.v1.NodeLocal/ResolveImage", Allowed::Local(Deploy)),
+    ("/swarm.v1.NodeLocal/Exec", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/Logs", Allowed::Local(ReadAll)),
+    ("/swarm.v1.NodeLocal/ListCalls", Allowed::Local(ReadAll)),
+    ("/swarm.v1.NodeLocal/OpenDashboard", Allowed::Local(Admin)),
+    ("/swarm.v1.NodeLocal/CloseDashboard", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Backup", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Restore", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Survey", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Recover", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Gather", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Accept", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Adopt", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/RenewExpired", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/SetAddresses", Allowed::Local(Admin)),
+    ("/swarm.v1.Recovery/Unlock", Allowed::Local(Admin)),
+    ("/swarm.v1.Upgrade/Stage", Allowed::Local(Admin)),
+    ("/swarm.v1.Upgrade/BeginTrial", Allowed::Local(Admin)),
+    ("/swarm.v1.Upgrade/EndTrial", Allowed::Local(Admin)),
+    ("/swarm.v1.Upgrade/Probe", Allowed::Local(Admin)),
     ("/grpc.health.v1.Health/Check", Allowed::NodeOrLocal),
     ("/grpc.health.v1.Health/Watch", Allowed::NodeOrLocal),
     ("/grpc.health.v1.Health/List", Allowed::NodeOrLocal),
@@ -227,24 +356,29 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), Refusal> {
                 "{path} needs a client certificate of this cluster"
             )));
         }
-        (Allowed::Node | Allowed::NodeOrLocal, Caller::Peer(_)) => true,
-        (Allowed::Manager | Allowed::Former | Allowed::ManagerOrLocal, Caller::Peer(peer)) => {
+        (Allowed::Node | Allowed::Certified | Allowed::NodeOrLocal, Caller::Peer(_)) => true,
+        (Allowed::Manager | Allowed::Former | Allowed::ManagerOrLocal(_), Caller::Peer(peer)) => {
             manager(peer)
         }
-        (Allowed::ManagerOrLocal | Allowed::NodeOrLocal | Allowed::Local, Caller::Local) => true,
-        (Allowed::Local, Caller::Peer(_))
-        | (Allowed::Node | Allowed::Manager | Allowed::Former, Caller::Local) => false,
+        (Allowed::ManagerOrLocal(_) | Allowed::NodeOrLocal | Allowed::Local(_), Caller::Local) => {
+            true
+        }
+        (Allowed::Local(_), Caller::Peer(_))
+        | (
+            Allowed::Node | Allowed::Certified | Allowed::Manager | Allowed::Former,
+            Caller::Local,
+        ) => false,
     };
     if ok {
         return Ok(());
     }
     let who = match allowed {
         Allowed::Anyone => "anyone",
-        Allowed::Node => "nodes",
+        Allowed::Node | Allowed::Certified => "nodes",
         Allowed::Manager | Allowed::Former => "managers",
-        Allowed::ManagerOrLocal => "managers and the local socket",
+        Allowed::ManagerOrLocal(_) => "managers and the local socket",
         Allowed::NodeOrLocal => "nodes and the local socket",
-        Allowed::Local => "the local socket",
+        Allowed::Local(_) => "the local socket",
     };
     Err(Refusal::Denied(format!(
         "{path} is only for {who}, not for {caller}"
@@ -315,12 +449,20 @@ impl<S> Authorize<S> {
     /// The caller with the role it has now, if it may call `path`.
     fn admit(&self, path: &str, info: Option<&ConnectionInfo>) -> Result<Caller, Refusal> {
         let mut caller = info.map_or(Caller::Anonymous, |info| info.caller.clone());
-        if let (Caller::Peer(peer), Some(check)) = (&mut caller, &self.check) {
+        if let (Caller::Peer(peer), Some(check)) = (&mut caller, &self.check)
+            && allowed(path) != Some(Allowed::Certified)
+        {
             let granted = check(peer)
                 .map_err(|reason| Refusal::Removed(format!("{path} is refused: {reason}")))?;
             if granted == NodeRole::Worker && allowed(path) != Some(Allowed::Former) {
                 peer.role = NodeRole::Worker;
             }
+        }
+        if let Some(person) = info.and_then(|info| info.person.as_ref())
+            && let Some(Allowed::ManagerOrLocal(need) | Allowed::Local(need)) = allowed(path)
+        {
+            let method = path.rsplit('/').next().unwrap_or(path);
+            person.check(need, method).map_err(Refusal::Denied)?;
         }
         authorize(path, &caller).map(|()| caller)
     }
@@ -350,7 +492,11 @@ where
             }
             Err(refusal) => {
                 let from = info.and_then(|info| info.remote_addr);
-                let from = from.map_or_else(|| "local".to_owned(), |addr| addr.to_string());
+                let person = info.and_then(|info| Some(info.person.as_ref()?.author.from.clone()));
+                let from = from
+                    .map(|addr| addr.to_string())
+                    .or(person)
+                    .unwrap_or_default();
                 tracing::warn!(from, reason = %refusal, "request refused");
                 let response = Status::from(refusal).into_http();
                 Box::pin(std::future::ready(Ok(response)))
@@ -419,6 +565,7 @@ mod tests {
         "/swarm.v1.Dispatcher/",
         "/swarm.v1.Attachments/",
         "/swarm.v1.Tasks/",
+        "/swarm.v1.Survivor/",
         "/swarm.v1.Relay/Open",
     ];
 
@@ -446,7 +593,12 @@ mod tests {
     fn a_manager_may_call_everything_but_the_local_node() {
         for (path, _) in TABLE {
             let allowed = authorize(path, &peer(NodeRole::Manager)).is_ok();
-            let of_node = ["/swarm.v1.NodeLocal/", "/swarm.v1.Insight/"];
+            let of_node = [
+                "/swarm.v1.NodeLocal/",
+                "/swarm.v1.Insight/",
+                "/swarm.v1.Recovery/",
+                "/swarm.v1.Upgrade/",
+            ];
             let is_local = of_node.iter().any(|service| path.starts_with(service));
             assert_eq!(allowed, !is_local, "{path}");
         }
@@ -482,6 +634,7 @@ mod tests {
         let layer = AuthorizeLayer::with_check(Arc::new(|_| Ok(NodeRole::Worker)));
         let authorize = layer.layer(());
         let info = ConnectionInfo {
+            person: None,
             caller: peer(NodeRole::Manager),
             remote_addr: None,
             _place: None,

@@ -7,18 +7,22 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
 use sha2::{Digest as _, Sha256};
 use swarm_proto::defaults::{NODE_CERT_LIFE_MIN, ROLE_MANAGER, ROLE_WORKER};
 use swarm_proto::v1::NodeRole;
+use x509_parser::asn1_rs::Tag;
+use x509_parser::prelude::{AttributeTypeAndValue, ParsedExtension};
 
 use crate::PeerIdentity;
 use crate::cert::{self, CertError};
 
 /// Life of a root.
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+/// Of one that somebody brings, as Docker has it.
+const ROOT_LIFE_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Certificates begin this long before they are made, for clocks that run behind.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 /// A request for a P-256 certificate has some 400 bytes.
@@ -102,6 +106,8 @@ pub struct RootCa {
     key_pem: String,
     digest: RootDigest,
     issuer: Issuer<'static, KeyPair>,
+    /// What leads from earlier roots to this one; the end of every chain that it issues.
+    cross_pem: String,
 }
 
 impl RootCa {
@@ -110,19 +116,74 @@ impl RootCa {
     /// # Errors
     /// The random number generator fails.
     pub fn create(now: SystemTime) -> Result<Self, CaError> {
+        Self::named("swarm-ca", now)
+    }
+
+    /// The same, to take the place of another. It has a name of its own, by which verifiers tell them apart.
+    ///
+    /// # Errors
+    /// The random number generator fails.
+    pub fn successor(now: SystemTime) -> Result<Self, CaError> {
+        Self::named(&format!("swarm-ca-{:08x}", rand::random::<u32>()), now)
+    }
+
+    fn named(name: &str, now: SystemTime) -> Result<Self, CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CaError::Sign)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "swarm-ca");
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.serial_number = Some(random_serial());
-        params.not_before = (now - BACKDATE).into();
-        params.not_after = (now + ROOT_LIFE).into();
+        let mut params = root_params(now);
+        params.distinguished_name.push(DnType::CommonName, name);
         let root = params.self_signed(&key).map_err(CaError::Sign)?;
         Self::from_pem(&root.pem(), &key.serialize_pem())
+    }
+
+    /// Signs name and key of `next`, so that whoever trusts this root takes what that one issues. Returns PEM.
+    ///
+    /// # Errors
+    /// `next` is no root, ends within a year, or has another key than its certificate says.
+    pub fn cross_sign(&self, next: &Self, now: SystemTime) -> Result<String, CaError> {
+        let unusable = |why: &str| CaError::Root(why.to_owned());
+        let chain = cert::chain_from_pem(next.cert_pem.as_bytes())?;
+        let parsed = cert::parse(&chain[0])?;
+        if chain.len() > 1 || !parsed.is_ca() {
+            return Err(unusable("it must be one certificate, of a CA"));
+        }
+        if cert::validity(&chain[0])?.expired(now + ROOT_LIFE_MIN) {
+            return Err(unusable("it expires within a year"));
+        }
+        let mut params = root_params(now);
+        params.use_authority_key_identifier_extension = true;
+        for attribute in parsed.subject().iter_attributes() {
+            let (kind, value) = name_part(attribute)
+                .ok_or_else(|| unusable("its subject has a part that is no text"))?;
+            params.distinguished_name.push(kind, value);
+        }
+        for extension in parsed.extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+            }
+        }
+        let cross = params
+            .signed_by(next.issuer.key(), &self.issuer)
+            .map_err(CaError::Sign)?
+            .pem();
+        // Tried once, before any node depends on it.
+        let trial = next.certify(
+            NewKey::generate()?.csr_pem.as_bytes(),
+            named_params(["trial"; 3], Vec::new(), BACKDATE, now)?,
+        )? + &cross;
+        for root in [self, next] {
+            cert::verify(trial.as_bytes(), &root.cert_pem).map_err(|error| {
+                unusable(&format!(
+                    "what it signs does not verify: is the key that of the certificate? ({error})"
+                ))
+            })?;
+        }
+        Ok(cross)
+    }
+
+    /// The same root, which adds these certificates of [`RootCa::cross_sign`] to its chains.
+    #[must_use]
+    pub fn with_cross(self, cross_pem: String) -> Self {
+        Self { cross_pem, ..self }
     }
 
     /// A root as it is kept in the cluster object.
@@ -139,6 +200,7 @@ impl RootCa {
             key_pem: key_pem.to_owned(),
             digest,
             issuer,
+            cross_pem: String::new(),
         })
     }
 
@@ -163,7 +225,7 @@ impl RootCa {
     /// A certificate for `subject`, valid from an hour before `now` until
     /// `life` (at least an hour) after it. Of the request only the public key
     /// counts: whatever subject, names or rights it asks for, it gets none of them.
-    /// Returns the chain as PEM: the leaf, then the root.
+    /// Returns the chain as PEM: the leaf, the root, then its cross-signed certificates.
     ///
     /// # Errors
     /// The request is no PKCS#10, is too large, is not signed with its own key, or
@@ -199,7 +261,7 @@ impl RootCa {
             .map_err(|error| CaError::Request(error.to_string()))?;
         request.params = params;
         let leaf = request.signed_by(&self.issuer).map_err(CaError::Sign)?;
-        Ok(format!("{}{}", leaf.pem(), self.cert_pem))
+        Ok(format!("{}{}{}", leaf.pem(), self.cert_pem, self.cross_pem))
     }
 }
 
@@ -207,6 +269,30 @@ impl fmt::Debug for RootCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RootCa({})", self.digest)
     }
+}
+
+/// Of a root, without its name. Paths may have any length: later roots are signed by it.
+fn root_params(now: SystemTime) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.serial_number = Some(random_serial());
+    params.not_before = (now - BACKDATE).into();
+    params.not_after = (now + ROOT_LIFE).into();
+    params
+}
+
+/// A part of a subject, to be written with the same bytes.
+fn name_part(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)> {
+    let oid: Vec<u64> = attribute.attr_type().iter()?.collect();
+    let text = attribute.as_str().ok()?;
+    let value = match attribute.attr_value().tag() {
+        Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+        Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+        _ => DnValue::Utf8String(text.to_owned()),
+    };
+    Some((DnType::from_oid(&oid), value))
 }
 
 /// The name that certificates of a role carry: subject's OU, and the DNS name that clients verify.

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use swarm_proto::v1::NodeRole;
 use swarm_proto::{ClusterId, NodeId};
 
+use crate::person::Person;
+
 /// What a verified certificate says of its holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
@@ -39,7 +41,7 @@ impl fmt::Display for PeerIdentity {
 pub enum Caller {
     /// A node with a certificate of the cluster's root.
     Peer(PeerIdentity),
-    /// Somebody on this machine whom the local socket's permissions let through: root.
+    /// A person whom this node has let in: see [`ConnectionInfo::person`].
     Local,
     /// A TLS connection without a client certificate.
     Anonymous,
@@ -85,16 +87,19 @@ pub struct ConnectionInfo {
     pub caller: Caller,
     /// Where the connection comes from; `None` on the local socket.
     pub remote_addr: Option<SocketAddr>,
+    /// Who is behind [`Caller::Local`].
+    pub person: Option<Arc<Person>>,
     // Keeps the connection's place among those of its node, or without a certificate, until
     // the last request of it is gone.
     pub(crate) _place: Option<Arc<tokio::sync::OwnedSemaphorePermit>>,
 }
 
 impl ConnectionInfo {
-    /// Of somebody on this machine whom the permissions of a socket have let through.
+    /// Of a person whom this node has let in: at a socket, or by a certificate.
     #[must_use]
-    pub fn local() -> Self {
+    pub fn local(person: Arc<Person>) -> Self {
         Self {
+            person: Some(person),
             caller: Caller::Local,
             remote_addr: None,
             _place: None,
@@ -106,6 +111,20 @@ impl ConnectionInfo {
 #[must_use]
 pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>()?.remote_addr
+}
+
+/// On whose behalf a request is made. A manager's certificate may do everything.
+#[must_use]
+pub fn person_of<T>(request: &tonic::Request<T>) -> Arc<Person> {
+    let info = request.extensions().get::<ConnectionInfo>();
+    info.and_then(|info| info.person.clone())
+        .unwrap_or_else(|| {
+            let mut person = Person::admin(Caller::of(request).to_string());
+            person.author.from = remote_addr(request)
+                .map(|addr| addr.ip().to_string())
+                .unwrap_or_default();
+            Arc::new(person)
+        })
 }
 
 #[cfg(test)]
@@ -121,6 +140,7 @@ mod tests {
     fn a_request_has_the_caller_of_its_connection() {
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(ConnectionInfo {
+            person: None,
             caller: Caller::Local,
             remote_addr: None,
             _place: None,

@@ -4,14 +4,18 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use swarm_proto::defaults::{ROLE_MANAGER, ROLE_WORKER};
 use swarm_proto::v1::NodeRole;
 use x509_parser::oid_registry::OID_X509_SERIALNUMBER;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::PeerIdentity;
+use crate::verify::provider;
 
 /// A certificate or key that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +31,9 @@ pub enum CertError {
     /// A certificate of some other system.
     #[error("the certificate is not one of a swarm node: {0}")]
     NotOurs(String),
+    /// It does not lead to the root.
+    #[error("the certificate is not of this root: {0}")]
+    Untrusted(String),
 }
 
 impl CertError {
@@ -146,7 +153,7 @@ impl Leaf {
     }
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertError> {
+pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertError> {
     match X509Certificate::from_der(der) {
         Ok((_, parsed)) => Ok(parsed),
         Err(error) => Err(CertError::malformed("certificate", error)),
@@ -229,6 +236,41 @@ pub(crate) fn to_pem(tag: &str, der: &[u8]) -> String {
 /// There is none, or it is malformed.
 pub fn key_from_pem(pem: &[u8]) -> Result<PrivateKeyDer<'static>, CertError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| CertError::malformed("key", error))
+}
+
+/// Whether a chain leads to a root. Whether it has expired is another question.
+pub(crate) fn verify(chain_pem: &[u8], root_pem: &str) -> Result<(), CertError> {
+    let untrusted = |error: rustls::Error| CertError::Untrusted(error.to_string());
+    let chain = chain_from_pem(chain_pem)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(chain_from_pem(root_pem.as_bytes())?);
+    // When the last of them began: managers with different clocks may have made them.
+    let own = validity(&chain[0])?;
+    let begins = chain
+        .iter()
+        .filter_map(|der| Some(validity(der).ok()?.not_before));
+    let at = begins.fold(own.not_before, Ord::max).min(own.not_after);
+    verify_server_cert_signed_by_trust_anchor(
+        &ParsedCertificate::try_from(&chain[0]).map_err(untrusted)?,
+        &roots,
+        &chain[1..],
+        UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        provider().signature_verification_algorithms.all,
+    )
+    .map_err(untrusted)
+}
+
+/// Subject and public key of the first certificate, as DER.
+///
+/// # Errors
+/// It is unreadable.
+pub fn subject_and_key(pem: &[u8]) -> Result<[Vec<u8>; 2], CertError> {
+    let chain = chain_from_pem(pem)?;
+    let parsed = parse(&chain[0])?;
+    Ok([
+        parsed.subject().as_raw().to_vec(),
+        parsed.public_key().raw.to_vec(),
+    ])
 }
 
 #[cfg(test)]

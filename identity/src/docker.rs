@@ -149,7 +149,8 @@ pub async fn request_server(
         names,
     };
     let answer = crate::join::call(addr, client.issue_server_certificate(request)).await?;
-    let config = server_config(&answer.cert_chain_pem, &key.key_pem, &identity.root_pem());
+    let roots = identity.root_pem() + &String::from_utf8_lossy(&answer.client_roots_pem);
+    let config = server_config(&answer.cert_chain_pem, &key.key_pem, &roots);
     let unusable = |source| JoinError::Answer {
         addr: addr.to_owned(),
         source,

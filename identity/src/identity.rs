@@ -67,7 +67,7 @@ const RENEW_UNTIL: f64 = 0.8;
 /// Certificate, key and root, as PEM.
 #[derive(Clone)]
 pub struct KeyMaterial {
-    /// The leaf, then the root.
+    /// The leaf, the root that has issued it, then what leads to that from earlier roots.
     pub chain_pem: String,
     /// The leaf's key, PKCS#8.
     pub key_pem: Zeroizing<String>,
@@ -199,6 +199,16 @@ impl Identity {
     pub fn root_digest(&self) -> RootDigest {
         RootDigest::of_pem(self.live.load().material.root_pem.as_bytes())
             .expect("the root was parsed when it was taken in")
+    }
+
+    /// Digest of the root that has issued the certificate. While the root is rotated, that is not the trusted one.
+    #[must_use]
+    pub fn issuer_digest(&self) -> RootDigest {
+        let chain = cert::chain_from_pem(self.live.load().material.chain_pem.as_bytes())
+            .unwrap_or_default();
+        chain
+            .get(1)
+            .map_or_else(|| self.root_digest(), |der| RootDigest::of_der(der))
     }
 
     /// From when until when the present certificate is valid.
@@ -377,24 +387,7 @@ pub(crate) fn root_store(root_pem: &str) -> Result<RootCertStore, IdentityError>
 /// Whether certificate, key and root fit together, and whose they are.
 pub(crate) fn check(material: &KeyMaterial) -> Result<Leaf, IdentityError> {
     let live = Live::new(material.clone())?;
-    let chain = cert::chain_from_pem(material.chain_pem.as_bytes())?;
-    let leaf =
-        rustls::server::ParsedCertificate::try_from(&chain[0]).map_err(IdentityError::Tls)?;
-    rustls::client::verify_server_cert_signed_by_trust_anchor(
-        &leaf,
-        &root_store(&material.root_pem)?,
-        &chain[1..],
-        // Whether it has expired is another question.
-        rustls_pki_types::UnixTime::since_unix_epoch(
-            live.leaf
-                .validity
-                .not_before
-                .duration_since(std::time::UNIX_EPOCH)
-                .unwrap_or_default(),
-        ),
-        provider().signature_verification_algorithms.all,
-    )
-    .map_err(IdentityError::Tls)?;
+    cert::verify(material.chain_pem.as_bytes(), &material.root_pem)?;
     Ok(live.leaf)
 }
 

@@ -10,13 +10,15 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use swarm_proto::v1::ca_client::CaClient;
 use swarm_proto::v1::{
-    GetRootCaRequest, IssueCertificateRequest, IssueCertificateResponse, NodeAvailability,
+    GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
+    NodeAvailability,
 };
 use tonic::transport::Channel;
 use zeroize::Zeroizing;
 
 use crate::ca::{CaError, NewKey, RootDigest};
 use crate::cert::CertError;
+use crate::expired;
 use crate::identity::{
     AddrError, CALLS, Identity, IdentityError, KeyMaterial, check, client_builder, connect_lazy,
     finish_client, root_store,
@@ -111,9 +113,7 @@ pub async fn fetch_root(
     addr: &str,
     token: &JoinToken,
 ) -> Result<String, JoinError> {
-    let config = client_builder(Arc::new(NotYetVerified(provider())))?.with_no_client_auth();
-    let mut client = ca_client(net, addr, config)?;
-    let answer = call(addr, client.get_root_ca(GetRootCaRequest {})).await?;
+    let answer = unchecked_root(net, addr).await?;
     let unusable = |error: CertError| JoinError::Answer {
         addr: addr.to_owned(),
         source: error.into(),
@@ -131,6 +131,17 @@ pub async fn fetch_root(
     Ok(crate::cert::to_pem("CERTIFICATE", &chain[0]))
 }
 
+/// Whether a manager of any swarm answers at `addr`, whatever its root and the state of its certificate.
+pub async fn is_manager(net: &Arc<dyn Net>, addr: &str) -> bool {
+    unchecked_root(net, addr).await.is_ok()
+}
+
+async fn unchecked_root(net: &Arc<dyn Net>, addr: &str) -> Result<GetRootCaResponse, JoinError> {
+    let config = client_builder(Arc::new(NotYetVerified(provider())))?.with_no_client_auth();
+    let mut client = ca_client(net, addr, config)?;
+    call(addr, client.get_root_ca(GetRootCaRequest {})).await
+}
+
 /// Asks the manager at `addr`, verified with `root_pem`, for a new node's
 /// certificate. The role is the token's.
 ///
@@ -144,19 +155,43 @@ pub async fn request_certificate(
     availability: NodeAvailability,
     hostname: &str,
 ) -> Result<KeyMaterial, JoinError> {
-    let config =
-        client_builder(verify::managers(root_store(root_pem)?).map_err(IdentityError::Verifier)?)?
-            .with_no_client_auth();
-    let mut client = ca_client(net, addr, config)?;
-    let key = NewKey::generate()?;
     let request = IssueCertificateRequest {
-        csr_pem: key.csr_pem.clone().into(),
         token: token.as_str().to_owned(),
         availability: availability.into(),
         hostname: hostname.to_owned(),
+        ..Default::default()
     };
-    let answer = call(addr, client.issue_certificate(request)).await?;
+    request_with(net, addr, root_pem, request).await
+}
+
+/// The same with any request; its `csr_pem` is made here.
+///
+/// # Errors
+/// Those of [`request_certificate`].
+pub async fn request_with(
+    net: &Arc<dyn Net>,
+    addr: &str,
+    root_pem: &str,
+    mut request: IssueCertificateRequest,
+) -> Result<KeyMaterial, JoinError> {
+    let key = NewKey::generate()?;
+    request.csr_pem = key.csr_pem.clone().into();
+    let answer = call(
+        addr,
+        anonymous(net, addr, root_pem)?.issue_certificate(request),
+    )
+    .await?;
     accept(addr, answer, key, root_pem)
+}
+
+/// Verifies the manager, and shows no certificate.
+fn anonymous(
+    net: &Arc<dyn Net>,
+    addr: &str,
+    root_pem: &str,
+) -> Result<CaClient<Channel>, JoinError> {
+    let verifier = verify::managers(root_store(root_pem)?).map_err(IdentityError::Verifier)?;
+    ca_client(net, addr, client_builder(verifier)?.with_no_client_auth())
 }
 
 /// Asks the manager at `addr` for this node's next certificate, over mutual
@@ -168,15 +203,24 @@ pub async fn renew_certificate(
     addr: &str,
     identity: &Arc<Identity>,
 ) -> Result<KeyMaterial, JoinError> {
-    let channel = identity.channel(addr)?;
-    let mut client = CaClient::new(channel).max_decoding_message_size(ANSWER_MAX);
     let key = NewKey::generate()?;
-    let request = IssueCertificateRequest {
+    let mut request = IssueCertificateRequest {
         csr_pem: key.csr_pem.clone().into(),
         ..Default::default()
     };
-    let answer = call(addr, client.issue_certificate(request)).await?;
-    accept(addr, answer, key, &identity.root_pem())
+    let root_pem = identity.root_pem();
+    let mut client = CaClient::new(identity.channel(addr)?).max_decoding_message_size(ANSWER_MAX);
+    // Also with one that has expired: it may be this machine's clock that is wrong.
+    let mut answer = call(addr, client.issue_certificate(request.clone())).await;
+    if answer.is_err() && identity.validity().expired(SystemTime::now()) {
+        expired::prove(&mut request, &identity.material())?;
+        answer = call(
+            addr,
+            anonymous(identity.net(), addr, &root_pem)?.issue_certificate(request),
+        )
+        .await;
+    }
+    accept(addr, answer?, key, &root_pem)
 }
 
 fn ca_client(
@@ -214,7 +258,11 @@ fn accept(
     let material = KeyMaterial {
         chain_pem: String::from_utf8_lossy(&answer.cert_chain_pem).into_owned(),
         key_pem: Zeroizing::new(key.key_pem),
-        root_pem: root_pem.to_owned(),
+        // A manager that the old root vouches for says which one counts now.
+        root_pem: match answer.root_pem.is_empty() {
+            true => root_pem.to_owned(),
+            false => String::from_utf8_lossy(&answer.root_pem).into_owned(),
+        },
     };
     let leaf = check(&material).map_err(|source| JoinError::Answer {
         addr: addr.to_owned(),

@@ -1,19 +1,23 @@
 //! The node's key file: its key, certificate, root and the data key of its raft log.
 //!
 //! All in one file, so that a crash at any time leaves either the old set or
-//! the new one, never a key without its certificate.
+//! the new one, never a key without its certificate. With autolock, all of it is sealed with the unlock key.
 
-use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::cert::CertError;
 use crate::identity::{IdentityError, KeyMaterial};
+use crate::seal::{DataKey, Sealer};
 use crate::{cert, identity};
 
 const FILE: &str = "swarm-node.pem";
@@ -27,33 +31,37 @@ const TAG_KEY: &str = "PRIVATE KEY";
 /// only show as a log that does not open.
 const TAG_CHECKSUM: &str = "SWARM CHECKSUM";
 
-/// The key that the raft log and its snapshots are encrypted with on disk.
-#[derive(Clone, PartialEq, Eq)]
-pub struct DataKey(Zeroizing<[u8; 32]>);
+/// The only block of a file that is sealed with the unlock key.
+const TAG_LOCKED: &str = "SWARM LOCKED KEYS";
+const UNLOCK_KEY_PREFIX: &str = "SWMKEY-1-";
 
-impl DataKey {
+/// What managers seal their key files with, and people keep.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnlockKey(DataKey);
+
+impl UnlockKey {
     /// A new one.
     #[must_use]
     pub fn random() -> Self {
-        Self(Zeroizing::new(rand::random()))
+        Self(DataKey::random())
     }
 
-    /// From its bytes.
+    /// Reads what [`UnlockKey::text`] gives; `None` for all else.
     #[must_use]
-    pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(Zeroizing::new(bytes))
+    pub fn parse(text: &str) -> Option<Self> {
+        let bytes = STANDARD_NO_PAD
+            .decode(text.trim().strip_prefix(UNLOCK_KEY_PREFIX)?)
+            .ok()?;
+        Some(Self(DataKey::from_bytes(bytes.try_into().ok()?)))
     }
 
-    /// Its bytes: a secret.
+    /// "SWMKEY-1-…", as Docker writes it: a secret.
     #[must_use]
-    pub fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
-    }
-}
-
-impl fmt::Debug for DataKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DataKey")
+    pub fn text(&self) -> String {
+        format!(
+            "{UNLOCK_KEY_PREFIX}{}",
+            STANDARD_NO_PAD.encode(self.0.as_bytes())
+        )
     }
 }
 
@@ -69,6 +77,12 @@ pub struct Stored {
 /// A key file that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyStoreError {
+    /// It is sealed, and the key is not known.
+    #[error("the key file is locked")]
+    Locked,
+    /// It was removed under a running node.
+    #[error("{} is gone", .0.display())]
+    Gone(PathBuf),
     /// The file system refused.
     #[error("cannot {what} {}", path.display())]
     Io {
@@ -94,6 +108,8 @@ pub enum KeyStoreError {
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     directory: PathBuf,
+    /// What the file is sealed with. Held while it is read or written; clones share it.
+    lock: Arc<Mutex<Option<UnlockKey>>>,
 }
 
 impl KeyStore {
@@ -102,6 +118,7 @@ impl KeyStore {
     pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self {
             directory: directory.into(),
+            lock: Arc::default(),
         }
     }
 
@@ -114,8 +131,56 @@ impl KeyStore {
     /// What is stored; `None` when the node is in no cluster.
     ///
     /// # Errors
-    /// The file cannot be read or is damaged; the error names it.
+    /// The file cannot be read, is damaged or is locked; the error names it.
     pub fn load(&self) -> Result<Option<Stored>, KeyStoreError> {
+        self.read(self.lock.lock().as_ref())
+    }
+
+    /// Opens the file with this key from now on.
+    ///
+    /// # Errors
+    /// [`KeyStoreError::Locked`]: it is another key. Nothing is changed then.
+    pub fn unlock(&self, key: UnlockKey) -> Result<(), KeyStoreError> {
+        let mut lock = self.lock.lock();
+        self.read(Some(&key))?;
+        *lock = Some(key);
+        Ok(())
+    }
+
+    /// What the file is sealed with.
+    #[must_use]
+    pub fn unlock_key(&self) -> Option<UnlockKey> {
+        self.lock.lock().clone()
+    }
+
+    /// Seals the file with another key, or with none. One that is not there yet is sealed when it is saved.
+    ///
+    /// # Errors
+    /// It cannot be read or written, and is as it was.
+    pub fn seal_with(&self, key: Option<UnlockKey>) -> Result<(), KeyStoreError> {
+        let mut lock = self.lock.lock();
+        if *lock != key
+            && let Some(stored) = self.read(lock.as_ref())?
+        {
+            self.write(&stored, key.as_ref())?;
+        }
+        *lock = key;
+        Ok(())
+    }
+
+    /// Replaces key, certificate and root; the data key stays.
+    ///
+    /// # Errors
+    /// The file cannot be read or written, and is as it was.
+    pub fn renew(&self, material: KeyMaterial) -> Result<(), KeyStoreError> {
+        let lock = self.lock.lock();
+        let old = self
+            .read(lock.as_ref())?
+            .ok_or_else(|| KeyStoreError::Gone(self.path()))?;
+        self.write(&Stored { material, ..old }, lock.as_ref())
+    }
+
+    fn read(&self, key: Option<&UnlockKey>) -> Result<Option<Stored>, KeyStoreError> {
         let path = self.path();
         let failed = |source| KeyStoreError::Io {
             what: "read",
@@ -129,6 +194,16 @@ impl KeyStore {
         };
         let mut text = Zeroizing::new(Vec::new());
         file.take(FILE_MAX).read_to_end(&mut text).map_err(failed)?;
+        if let Ok(block) = pem::parse(&*text)
+            && block.tag() == TAG_LOCKED
+        {
+            let opened = key.and_then(|key| {
+                Sealer::new(&key.0)
+                    .open(FILE.as_bytes(), block.contents())
+                    .ok()
+            });
+            text = opened.ok_or(KeyStoreError::Locked)?.into();
+        }
         decode(&text)
             .map(Some)
             .map_err(|error| KeyStoreError::Damaged {
@@ -142,16 +217,24 @@ impl KeyStore {
     /// # Errors
     /// The file system refused; what was stored before is still there.
     pub fn save(&self, stored: &Stored) -> Result<(), KeyStoreError> {
+        self.write(stored, self.lock.lock().as_ref())
+    }
+
+    fn write(&self, stored: &Stored, key: Option<&UnlockKey>) -> Result<(), KeyStoreError> {
         let path = self.path();
         let failed = |source| KeyStoreError::Io {
             what: "write",
             path: path.clone(),
             source,
         };
-        let text = encode(stored).map_err(|error| KeyStoreError::Damaged {
+        let mut text = encode(stored).map_err(|error| KeyStoreError::Damaged {
             path: path.clone(),
             reason: error.to_string(),
         })?;
+        if let Some(key) = key {
+            let sealed = Sealer::new(&key.0).seal(FILE.as_bytes(), &text);
+            text = cert::to_pem(TAG_LOCKED, &sealed).into_bytes().into();
+        }
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -170,6 +253,7 @@ impl KeyStore {
     /// # Errors
     /// The file system refused.
     pub fn wipe(&self) -> Result<(), KeyStoreError> {
+        *self.lock.lock() = None;
         let path = self.path();
         match fs::remove_file(&path).and_then(|()| sync_directory(&self.directory)) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(KeyStoreError::Io {

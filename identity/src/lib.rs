@@ -4,17 +4,21 @@
 //! clock is read for renewal and by rustls for validity; leases have nothing to do with it.
 
 pub mod authorize;
+pub mod backup;
 pub mod ca;
 pub mod caller;
 pub mod cert;
 pub mod docker;
+pub mod expired;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod identity;
 pub mod join;
 pub mod keystore;
 pub mod net;
+pub mod person;
 pub mod renew;
+pub mod seal;
 pub mod server;
 pub mod token;
 pub mod tunnel;
@@ -29,14 +33,16 @@ pub use authorize::{
     Allowed, AuthorizeLayer, Check, Refusal, TABLE, authorize, is_removed, removed,
 };
 pub use ca::{CaError, NewKey, RootCa, RootDigest};
-pub use caller::{Caller, ConnectionInfo, PeerIdentity, remote_addr};
+pub use caller::{Caller, ConnectionInfo, PeerIdentity, person_of, remote_addr};
 pub use cert::{CertError, Leaf, Renewal, Validity};
 pub use docker::{ClientKey, DockerServer, Fingerprint};
 pub use identity::{AddrError, Identity, IdentityError, KeyMaterial, SESSION_CONNECT_MAX};
-pub use join::{JoinError, fetch_root, request_certificate};
-pub use keystore::{DataKey, KeyStore, KeyStoreError, Stored};
+pub use join::{JoinError, fetch_root, is_manager, request_certificate, request_with};
+pub use keystore::{KeyStore, KeyStoreError, Stored, UnlockKey};
 pub use net::{Net, Tcp, UNACKNOWLEDGED_MAX};
+pub use person::Person;
 pub use renew::{Granted, RenewError, keep_renewed, renew};
+pub use seal::DataKey;
 pub use server::{Connection, Limits, Listener, LocalListener, grpc_server};
 pub use token::{JoinToken, TokenError, role_of, same_token};
 pub use tunnel::Tunnel;

@@ -8,32 +8,40 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::cert::Renewal;
-use crate::identity::Identity;
+use crate::identity::{Identity, check};
 use crate::join::{JoinError, renew_certificate};
-use crate::keystore::{KeyStore, Stored};
+use crate::keystore::KeyStore;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// With a certificate that has expired: the node is cut off, and somebody waits for it.
+const RETRY_EXPIRED_MAX: Duration = Duration::from_secs(5);
 
 /// What the cluster says of a node's role, as managers tell its agent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Granted {
     /// The role.
     pub role: NodeRole,
     /// The log index at which it last changed. An older certificate does not count for it.
     pub since: u64,
+    /// Digests of the root that issues certificates, and of the one to trust; `None` = not told yet.
+    pub roots: Option<[String; 2]>,
 }
 
 impl Granted {
-    fn is_certified(self, identity: &Identity) -> bool {
+    fn is_certified(&self, identity: &Identity) -> bool {
         let peer = identity.peer();
-        peer.role == self.role && peer.as_of >= self.since
+        let own = [identity.issuer_digest(), identity.root_digest()].map(|root| root.to_string());
+        peer.role == self.role
+            && peer.as_of >= self.since
+            && self.roots.as_ref().is_none_or(|roots| *roots == own)
     }
 }
 
 /// Renews the certificate at a random point between half and four fifths of its
 /// life, and at once whenever it is not for the role that this node has, or from
-/// before the node had it. A new certificate is saved, then taken into use;
+/// before the node had it, or of another root.
+/// A new certificate is saved, then taken into use;
 /// nothing restarts. Ends when cancelled.
 ///
 /// `managers` are the addresses (host:port) to ask, in any order.
@@ -46,7 +54,7 @@ pub async fn keep_renewed(
 ) {
     let mut retry = RETRY_FIRST;
     loop {
-        let wanted = *granted.borrow_and_update();
+        let wanted = granted.borrow_and_update().clone();
         let wait = if wanted.is_certified(&identity) {
             match identity.renewal(SystemTime::now()) {
                 Renewal::Due => Duration::ZERO,
@@ -88,7 +96,12 @@ pub async fn keep_renewed(
             Ok(()) = managers.changed(), if wait.is_zero() => {}
         }
         if wait.is_zero() {
-            retry = (retry * 2).min(RETRY_MAX);
+            let expired = identity.validity().expired(SystemTime::now());
+            retry = (retry * 2).min(if expired {
+                RETRY_EXPIRED_MAX
+            } else {
+                RETRY_MAX
+            });
         }
     }
 }
@@ -108,9 +121,9 @@ pub enum RenewError {
     /// It could not be taken into use.
     #[error(transparent)]
     Use(#[from] crate::IdentityError),
-    /// The key store was emptied under a running node.
-    #[error("{} is gone", .0.display())]
-    Gone(std::path::PathBuf),
+    /// Its issuer knows less than that of the present one.
+    #[error("manager {0} is of an earlier epoch of the cluster")]
+    Outdated(String),
 }
 
 /// Renews now: asks one manager after the other, saves the certificate and takes it into use.
@@ -131,15 +144,12 @@ pub async fn renew(
                 continue;
             }
         };
-        let data_key = store
-            .load()?
-            .ok_or_else(|| RenewError::Gone(store.path()))?
-            .data_key;
         identity.check_successor(&material)?;
-        store.save(&Stored {
-            material: material.clone(),
-            data_key,
-        })?;
+        if check(&material)?.identity.as_of < identity.peer().as_of {
+            refused = RenewError::Outdated(addr.clone());
+            continue;
+        }
+        store.renew(material.clone())?;
         identity.replace(material)?;
         tracing::info!(
             role = identity.role().as_str_name(),

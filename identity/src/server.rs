@@ -32,6 +32,7 @@ use crate::caller::{Caller, ConnectionInfo};
 use crate::cert::Leaf;
 use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, move_here};
+use crate::person::Person;
 
 /// Wait after a failed accept (out of file descriptors): it would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -279,6 +280,7 @@ async fn handshake(
     Ok(Connection {
         stream: Either::Tls(Box::new(stream)),
         info: ConnectionInfo {
+            person: None,
             caller,
             remote_addr: Some(peer),
             _place: Some(Arc::new(place)),
@@ -348,8 +350,8 @@ impl LocalListener {
                 match unix.accept().await {
                     Ok((stream, _)) => {
                         let connection = Connection {
+                            info: ConnectionInfo::local(Arc::new(Person::at(&stream))),
                             stream: Either::Unix(stream),
-                            info: ConnectionInfo::local(),
                         };
                         return Some((Ok(connection), unix));
                     }

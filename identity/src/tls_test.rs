@@ -70,6 +70,7 @@ impl Ca for TestCa {
             cert_chain_pem: chain.into(),
             node_id: "n2".to_owned(),
             role: NodeRole::Manager.into(),
+            ..Default::default()
         }))
     }
 
@@ -94,6 +95,7 @@ impl Ca for TestCa {
         Ok(Response::new(IssueServerCertificateResponse {
             cert_chain_pem: chain.into(),
             refused: Vec::new(),
+            ..Default::default()
         }))
     }
 }
@@ -445,7 +447,11 @@ async fn a_change_of_role_renews_the_certificate_without_a_restart() {
     report(&node, &manager.addr).await.unwrap_err();
 
     let mut changed = node.changed();
-    let granted = |role, since| Granted { role, since };
+    let granted = |role, since| Granted {
+        role,
+        since,
+        ..Default::default()
+    };
     let (role, roles) = watch::channel(granted(NodeRole::Worker, 0));
     // One manager does not answer: the next is asked.
     let (_managers, addrs) = watch::channel(vec!["127.0.0.1:1".to_owned(), manager.addr.clone()]);
@@ -635,6 +641,7 @@ async fn a_certificate_that_is_due_as_soon_as_it_is_issued_is_not_asked_for_all_
     let (_role, role) = watch::channel(Granted {
         role: NodeRole::Manager,
         since: 0,
+        ..Default::default()
     });
     let cancel = CancellationToken::new();
     let renewing = tokio::spawn(keep_renewed(

@@ -7,7 +7,7 @@ use swarm_proto::task_state;
 use swarm_proto::v1::{NodeState, ObjectKind};
 use swarm_store::State;
 
-use crate::why::{View, addresses, standing};
+use crate::why::{View, standing};
 
 /// What every manager counts alike.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub fn cluster(state: &State, now: Duration) -> Cluster {
         counted.services.insert(service.name().to_owned(), counts);
     }
     for network in state.networks().filter(|network| !network.removing) {
-        let (used, all) = addresses(&view, network);
+        let (used, all) = state.address_usage(&network.id);
         let number = |count: u128| u64::try_from(count).unwrap_or(u64::MAX);
         counted
             .networks

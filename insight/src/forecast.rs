@@ -251,6 +251,7 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
                 spec.mode = Some(ServiceMode {
                     mode: Some(Mode::Replicated(ReplicatedMode {
                         replicas: Some(*replicas),
+                        autoscale: None,
                     })),
                 });
             }
@@ -275,12 +276,12 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
             return Err(match managers.count() {
                 1 => format!(
                     "{} is the only manager: `swarm node promote` two others",
-                    words::host_of(node)
+                    node.hostname()
                 ),
                 2 => "two managers need each other: `swarm node promote` a third one".to_owned(),
                 _ => format!(
                     "without {} the managers would lose their quorum",
-                    words::host_of(node)
+                    node.hostname()
                 ),
             });
         }
@@ -303,7 +304,7 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
         if let Some(stuck) = tasks.find(|task| !task.waits.is_empty() && !task.from.is_empty()) {
             return Err(format!(
                 "without {} {} would wait: {}",
-                words::host_of(node),
+                node.hostname(),
                 stuck.name,
                 stuck.waits
             ));
@@ -338,6 +339,7 @@ mod tests {
         spec.mode = Some(ServiceMode {
             mode: Some(Mode::Replicated(ReplicatedMode {
                 replicas: Some(replicas),
+                autoscale: None,
             })),
         });
         let task = spec.task.get_or_insert_default();

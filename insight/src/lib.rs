@@ -6,6 +6,7 @@
 pub mod figures;
 pub mod forecast;
 pub mod journal;
+mod paths;
 pub mod report;
 mod service;
 pub mod why;
@@ -13,12 +14,12 @@ mod words;
 
 use std::sync::Arc;
 
-use swarm_proto::v1::InfoResponse;
+use swarm_proto::v1::{CheckNodeResponse, InfoResponse, Trial};
 use swarm_store::Consensus;
 use tonic::Status;
 
 use crate::journal::Journal;
-pub use crate::service::InsightService;
+pub use crate::service::{InsightService, ask_hosts};
 
 /// The manager that is asked.
 pub struct Ground {
@@ -42,6 +43,12 @@ pub trait Place: Send + Sync + 'static {
     /// # Errors
     /// It does not answer; a sentence.
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String>;
+
+    /// Has a node check its networks, and try these connections.
+    ///
+    /// # Errors
+    /// It does not answer; a sentence.
+    async fn check(&self, node_id: &str, trials: Vec<Trial>) -> Result<CheckNodeResponse, String>;
 
     /// The last lines that a task has written, also one that has ended.
     ///

@@ -1,6 +1,6 @@
 //! What somebody should look at. Nearly empty when all is well. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use swarm_identity::Validity;
@@ -8,7 +8,9 @@ use swarm_manager::clock::{since_epoch, span as span_of};
 use swarm_manager::orchestrator::view::{availability, is_lost};
 use swarm_proto::NodeId;
 use swarm_proto::defaults::NODE_CERT_LIFE;
-use swarm_proto::v1::{DiskUse, Finding, InfoResponse, NodeAvailability, Report, Severity};
+use swarm_proto::v1::{
+    DiskUse, Finding, Hop, HopState, InfoResponse, NodeAvailability, Report, Severity,
+};
 use swarm_store::Member;
 
 use crate::why::{self, Place, View, standing};
@@ -27,6 +29,9 @@ const PEOPLE_NEED: Duration = Duration::from_secs(14 * 24 * 3600);
 /// And so long for a new root.
 const ROOT_NEEDS: Duration = Duration::from_secs(90 * 24 * 3600);
 
+/// By the ID of the node.
+pub type Hosts = BTreeMap<String, Result<HostFacts, String>>;
+
 /// What is known beside the state.
 #[derive(Debug, Default)]
 pub struct Facts {
@@ -35,7 +40,7 @@ pub struct Facts {
     /// Who leads.
     pub leader: Option<NodeId>,
     /// What each node says of itself, by ID; or why it does not.
-    pub hosts: BTreeMap<String, Result<HostFacts, String>>,
+    pub hosts: Hosts,
     /// Why nothing can be decided; empty if that is not so.
     pub outdated: String,
 }
@@ -51,6 +56,10 @@ pub struct HostFacts {
     pub certificate_ends: Option<Duration>,
     /// What it writes to.
     pub disks: Vec<DiskUse>,
+    /// What the checks of its networks have found.
+    pub network_faults: Vec<Hop>,
+    /// Why its last scheduled backup was not written.
+    pub backup_error: String,
 }
 
 impl HostFacts {
@@ -68,6 +77,8 @@ impl HostFacts {
             clock_ahead: ahead,
             certificate_ends: info.certificate_expires.as_ref().map(since_epoch),
             disks: info.disks,
+            network_faults: info.network_faults,
+            backup_error: info.backup_error,
         }
     }
 }
@@ -108,15 +119,19 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     }
     managers(view, facts, &mut found);
     let running = services(view, &mut found);
-    nodes(view, facts, &mut found);
+    // No node has a session before the recovery is finished.
+    if !state.is_gathering() {
+        nodes(view, facts, &mut found);
+    }
     networks(view, &mut found);
     certificates(view, &mut found);
+    operations(view, facts, &mut found);
     found
         .0
         .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let managers = state.nodes().filter(|node| node.manager_status.is_some());
-    let leader = facts.leader.as_ref();
+    let leader = facts.leader.as_ref().filter(|_| facts.outdated.is_empty());
     Report {
         findings: found.0,
         managers: number(managers.count()),
@@ -144,13 +159,51 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Found) {
             }
             spare => format!("the leader does not reach it: {spare} more may be lost"),
         };
-        let subject = format!("manager {}", words::host(view.state, &member.node_id));
+        let name = words::host(view.state, &member.node_id);
+        let subject = format!("manager {name}");
         found.tell(
             Severity::Error,
             subject,
             text,
-            why::advice_for("node-down", "", ""),
+            why::advice_for("node-down", "", "").replace("NODE", name),
         );
+    }
+}
+
+/// Recoveries, rotations and backups that wait for somebody.
+fn operations(view: &View<'_>, facts: &Facts, found: &mut Found) {
+    let state = view.state;
+    if state.is_gathering() {
+        found.tell(
+            Severity::Error,
+            "swarm".to_owned(),
+            swarm_manager::adoption::GATHERING,
+            "`swarm recover`",
+        );
+    }
+    let next = state
+        .cluster()
+        .and_then(|cluster| cluster.root_ca.as_ref()?.next.as_ref());
+    for node in state.nodes() {
+        let subject = || format!("node {}", node.hostname());
+        if next.is_some_and(|next| node.roots()[0] != next.digest) {
+            found.tell(
+                Severity::Warning,
+                subject(),
+                "the rotation of the root waits for it",
+                "if it is gone for good: `swarm node rm`",
+            );
+        }
+        if let Some(Ok(host)) = facts.hosts.get(&node.id)
+            && !host.backup_error.is_empty()
+        {
+            found.tell(
+                Severity::Error,
+                subject(),
+                format!("no backup is written: {}", host.backup_error),
+                "",
+            );
+        }
     }
 }
 
@@ -206,7 +259,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
         .filter_map(|node| node.description.as_ref());
     let newest = levels.map(|known| known.feature_level).max().unwrap_or(0);
     for node in view.state.nodes() {
-        let name = words::host_of(node);
+        let name = node.hostname();
         let subject = format!("node {name}");
         let known = node.description.clone().unwrap_or_default();
         if is_lost(node) {
@@ -255,6 +308,18 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
 
 fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Found) {
     let subject = || subject.to_owned();
+    for fault in host
+        .network_faults
+        .iter()
+        .filter(|hop| crate::paths::matters(view.state, hop))
+    {
+        let severity = if fault.state() == HopState::Broken {
+            Severity::Error
+        } else {
+            Severity::Note
+        };
+        found.tell(severity, subject(), &fault.text, &fault.advice);
+    }
     if host.clock_off > CLOCKS_DIFFER {
         let way = if host.clock_ahead {
             "ahead of"
@@ -317,7 +382,39 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Found) {
 
 fn networks(view: &View<'_>, found: &mut Found) {
     for network in view.state.networks().filter(|network| !network.removing) {
-        let (used, all) = why::addresses(view, network);
+        if let Some((text, advice)) = why::overlap(view, network) {
+            found.tell(
+                Severity::Warning,
+                format!("network {}", network.name()),
+                text,
+                advice,
+            );
+        }
+        let rules: Vec<_> = network
+            .policy()
+            .into_iter()
+            .flat_map(|policy| policy.rules())
+            .collect();
+        for name in rules
+            .iter()
+            .flat_map(|rule| rule.services())
+            .collect::<BTreeSet<_>>()
+        {
+            if !view
+                .state
+                .services_on_network(&network.id)
+                .any(|service| service.name().eq_ignore_ascii_case(name))
+            {
+                let text = format!("its policy names {name}, and no such service is on it");
+                found.tell(
+                    Severity::Note,
+                    format!("network {}", network.name()),
+                    text,
+                    "`swarm net check` lists what is refused",
+                );
+            }
+        }
+        let (used, all) = view.state.address_usage(&network.id);
         let share = (used * 100).checked_div(all).unwrap_or(0);
         if share >= FULL {
             let severity = if used >= all {

@@ -8,9 +8,9 @@ use futures::{Stream, StreamExt as _, stream};
 use swarm_manager::clock::{Clock, since_epoch};
 use swarm_proto::v1::insight_server::Insight;
 use swarm_proto::v1::{
-    EventsRequest, EventsResponse, ExplainRequest, Explanation, ForecastRequest, ForecastResponse,
-    GetChangesRequest, GetChangesResponse, GetPastRequest, GetReportRequest, Happening, Object,
-    ObjectChange, ObjectKind, Report,
+    CheckNetworksRequest, CheckNetworksResponse, EventsRequest, EventsResponse, ExplainRequest,
+    Explanation, ForecastRequest, ForecastResponse, GetChangesRequest, GetChangesResponse,
+    GetPastRequest, GetReportRequest, Happening, Object, ObjectChange, ObjectKind, Report,
 };
 use swarm_store::{Member, State, Watch, WatchError};
 use tokio::time::timeout;
@@ -18,7 +18,8 @@ use tonic::{Request, Response, Status};
 
 use crate::forecast::{self, Change};
 use crate::journal::{entry, past};
-use crate::report::{Facts, HostFacts, report};
+use crate::paths::Plan;
+use crate::report::{Facts, HostFacts, Hosts, report};
 use crate::why::{self, Explained, View};
 use crate::{Ground, Place, words};
 
@@ -26,6 +27,8 @@ use crate::{Ground, Place, words};
 const LEADER_MAX: Duration = Duration::from_secs(2);
 /// For one node or manager.
 const NODE_MAX: Duration = Duration::from_secs(2);
+/// For a node to check its networks: each probe that is lost is waited for.
+const CHECK_MAX: Duration = Duration::from_secs(20);
 /// Nodes that are asked at the same time.
 const NODES_AT_ONCE: usize = 64;
 /// Lines of a program's output that are told.
@@ -112,28 +115,32 @@ impl<P: Place> InsightService<P> {
     }
 
     async fn facts(&self, seen: &Seen) -> Facts {
-        let ready = seen
-            .state
-            .nodes()
-            .filter(|node| !swarm_manager::orchestrator::view::is_lost(node));
-        let ready: Vec<String> = ready.map(|node| node.id.clone()).collect();
-        let asked = stream::iter(ready).map(|id| async move {
-            let begun = (self.clock)();
-            let answer = match timeout(NODE_MAX, self.place.info(&id)).await {
-                Ok(Ok(info)) => Ok(HostFacts::of(info, begun, (self.clock)())),
-                Ok(Err(reason)) => Err(reason),
-                Err(_) => Err(format!("no answer within {}", words::span(NODE_MAX))),
-            };
-            (id, answer)
-        });
         let leadership = seen.ground.consensus.leadership().borrow().clone();
         Facts {
             members: seen.members.clone(),
             leader: leadership.leader.map(|leader| leader.node_id),
-            hosts: asked.buffer_unordered(NODES_AT_ONCE).collect().await,
+            hosts: ask_hosts(&*self.place, &seen.state, &self.clock).await,
             outdated: seen.outdated.clone(),
         }
     }
+}
+
+/// What each node that is not down says of itself, for [`Facts::hosts`].
+pub async fn ask_hosts(place: &dyn Place, state: &State, clock: &Clock) -> Hosts {
+    let ready = state
+        .nodes()
+        .filter(|node| !swarm_manager::orchestrator::view::is_lost(node));
+    let ready: Vec<String> = ready.map(|node| node.id.clone()).collect();
+    let asked = stream::iter(ready).map(|id| async move {
+        let begun = clock();
+        let answer = match timeout(NODE_MAX, place.info(&id)).await {
+            Ok(Ok(info)) => Ok(HostFacts::of(info, begun, clock())),
+            Ok(Err(reason)) => Err(reason),
+            Err(_) => Err(format!("no answer within {}", words::span(NODE_MAX))),
+        };
+        (id, answer)
+    });
+    asked.buffer_unordered(NODES_AT_ONCE).collect().await
 }
 
 /// Who answers, and how many are needed.
@@ -225,6 +232,7 @@ struct Wanted {
     kinds: Vec<i32>,
     refs: Vec<String>,
     actions: Vec<String>,
+    by_people: bool,
 }
 
 impl Wanted {
@@ -234,6 +242,7 @@ impl Wanted {
             && self.until.is_none_or(|until| at <= until)
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
             && (self.actions.is_empty() || self.actions.contains(&event.action))
+            && (!self.by_people || event.author.is_some())
             && entry::is_about(event, &self.refs)
     }
 }
@@ -330,6 +339,25 @@ impl<P: Place> Insight for InsightService<P> {
         Ok(Response::new(report.await?))
     }
 
+    async fn check_networks(
+        &self,
+        request: Request<CheckNetworksRequest>,
+    ) -> Result<Response<CheckNetworksResponse>, Status> {
+        let state = self.look().await?.state;
+        let plan = Plan::new(&state, request.get_ref())?;
+        let asked = stream::iter(plan.nodes.clone()).map(|(node, trials)| async move {
+            let answer = timeout(CHECK_MAX, self.place.check(&node, trials)).await;
+            (
+                node,
+                answer.unwrap_or_else(|_| {
+                    Err(format!("no answer within {}", words::span(CHECK_MAX)))
+                }),
+            )
+        });
+        let answers = asked.buffer_unordered(NODES_AT_ONCE).collect().await;
+        Ok(Response::new(plan.conclude(&state, &answers)))
+    }
+
     async fn forecast(
         &self,
         request: Request<ForecastRequest>,
@@ -359,6 +387,7 @@ impl<P: Place> Insight for InsightService<P> {
             kinds: request.kinds,
             refs: request.refs,
             actions: request.actions,
+            by_people: request.by_people,
         };
         let store = ground.consensus.store();
         let (past, from) = match (&request.since, &ground.journal) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use prost_types::Timestamp;
 use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{Node, Task};
+use swarm_proto::v1::Task;
 use swarm_store::State;
 
 /// "12 s", "4 min", "3 h", "2 days"
@@ -42,18 +42,9 @@ pub(crate) fn few(all: &[String], shown: usize) -> String {
     }
 }
 
-/// What people call a node.
-pub(crate) fn host_of(node: &Node) -> &str {
-    let described = node.description.as_ref();
-    match described.map_or("", |description| &description.hostname) {
-        "" => &node.id,
-        name => name,
-    }
-}
-
-/// The same by the node's ID; one that is gone has nothing else.
+/// What people call a node, by its ID; one that is gone has nothing else.
 pub(crate) fn host<'a>(state: &'a State, node_id: &'a str) -> &'a str {
-    state.node(node_id).map_or(node_id, |node| host_of(node))
+    state.node(node_id).map_or(node_id, |node| node.hostname())
 }
 
 /// "web.1"; a task of a global service by its node's name: "agent.h1".

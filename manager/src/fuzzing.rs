@@ -48,6 +48,7 @@ static BASE: LazyLock<State> = LazyLock::new(|| {
                 worker: token(),
                 manager: token(),
             }),
+            ..Default::default()
         }),
         ..testing::cluster("c1")
     };
@@ -325,14 +326,14 @@ pub fn check_network(spec: &NetworkSpec) -> Result<(), String> {
         ]),
     );
     let used = used.map_err(|rejection| rejection.message)?.state;
-    let subnets: Vec<(ipnet::Ipv4Net, std::net::Ipv4Addr)> = used
+    let subnets: Vec<(ipnet::IpNet, std::net::IpAddr)> = used
         .network("n2")
         .expect("just made")
         .subnets
         .iter()
         .map(|subnet| {
             let pool = subnet.pool.as_ref().expect("filled in");
-            let net: ipnet::Ipv4Net = pool.subnet.parse().expect("filled in");
+            let net: ipnet::IpNet = pool.subnet.parse().expect("filled in");
             let gateway = pool.gateway.parse().expect("filled in");
             assert!(net.contains(&gateway));
             (net, gateway)
@@ -342,7 +343,7 @@ pub fn check_network(spec: &NetworkSpec) -> Result<(), String> {
     let mut given = std::collections::BTreeSet::new();
     for task in used.tasks_of_service("s2") {
         for text in task.networks.iter().flat_map(|it| &it.addresses) {
-            let addr: ipnet::Ipv4Net = text.parse().expect("an address with its prefix");
+            let addr: ipnet::IpNet = text.parse().expect("an address with its prefix");
             let at = subnets.iter().find(|(net, _)| net.contains(&addr.addr()));
             let (net, gateway) = at.expect("an address of the network");
             assert_eq!(addr.prefix_len(), net.prefix_len());
@@ -388,6 +389,7 @@ pub mod seeds {
             mode: Some(ServiceMode {
                 mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                     replicas: Some(2),
+                    autoscale: None,
                 })),
             }),
             ..ServiceSpec::default()

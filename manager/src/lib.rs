@@ -4,6 +4,7 @@
 //! answers from its own replica, and the loops that run on the leader. It knows the raft
 //! group as a [`Consensus`] only, and touches neither disk nor kernel.
 
+pub mod adoption;
 pub mod ca;
 pub mod clock;
 pub mod control;
@@ -84,6 +85,7 @@ impl ManagerConfig {
 #[derive(Debug)]
 pub struct Manager {
     routes: Routes,
+    ca: Arc<CaService>,
     leader: Leader,
     dispatcher: Dispatcher,
     stopping: CancellationToken,
@@ -107,7 +109,11 @@ impl Manager {
             clock.clone(),
             stopping.clone(),
         );
-        let ca = CaService::new(consensus.clone(), node_id.clone(), clock.clone());
+        let ca = Arc::new(CaService::new(
+            consensus.clone(),
+            node_id.clone(),
+            clock.clone(),
+        ));
         let dispatcher = Dispatcher::start(
             consensus.clone(),
             node_id.clone(),
@@ -119,7 +125,9 @@ impl Manager {
         let routes = Routes::new(control.into_server())
             .add_service(attachments)
             .add_service(tasks)
-            .add_service(CaServer::new(ca).max_decoding_message_size(CA_MESSAGE_MAX))
+            .add_service(
+                CaServer::from_arc(Arc::clone(&ca)).max_decoding_message_size(CA_MESSAGE_MAX),
+            )
             .add_service(dispatcher.service())
             .add_service(dispatcher.relay_service())
             .add_service(dispatcher.liveness_service());
@@ -128,6 +136,7 @@ impl Manager {
         let leader = Leader::start(consensus, node_id, clock, loops);
         Self {
             routes,
+            ca,
             leader,
             dispatcher,
             stopping,
@@ -145,6 +154,12 @@ impl Manager {
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         self.dispatcher.liveness_service()
+    }
+
+    /// Its CA.
+    #[must_use]
+    pub fn ca(&self) -> &CaService {
+        &self.ca
     }
 
     /// Connections to the API of nodes.
@@ -175,5 +190,9 @@ pub fn deciding_loops() -> Vec<LeaderLoop> {
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
+        LeaderLoop::new("growth", orchestrator::growth::run),
+        LeaderLoop::new("autoscaler", orchestrator::autoscale::run),
+        LeaderLoop::new("rebalancer", scheduler::rebalance::run),
+        LeaderLoop::new("rotation", ca::rotation::run),
     ]
 }

@@ -51,3 +51,14 @@ pub(crate) const RELAY_MAX: Duration = Duration::from_secs(5);
 pub(crate) const DEMOTED: Duration = Duration::from_secs(2);
 /// What an agent needs to register with another manager, and that one to report it.
 pub(crate) const REGISTERED: Duration = Duration::from_millis(250);
+
+/// After a recovery, nodes have so long to find the manager: each of the lost ones may cost them five seconds first.
+/// Longer: the tasks of nodes that are gone run elsewhere so much later.
+pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);
+/// Expired certificates are renewed for so long after somebody has allowed it.
+pub(crate) const EXPIRED_RENEWED: Duration = Duration::from_secs(3600);
+/// Beyond its grace period, for a task that its silent node stops: the node notices the silence some seconds after the
+/// leader. Shorter: two tasks of a slot may run at once.
+pub(crate) const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Unless a service says otherwise, fewer tasks must have been enough for so long before any is removed.
+pub(crate) const SCALE_DOWN_DELAY: Duration = Duration::from_secs(60);

@@ -222,6 +222,7 @@ pub(crate) fn replicated(replicas: u64) -> Option<ServiceMode> {
     Some(ServiceMode {
         mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
             replicas: Some(replicas),
+            autoscale: None,
         })),
     })
 }

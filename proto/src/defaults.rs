@@ -63,6 +63,8 @@ pub const SNAPSHOT_INTERVAL: u64 = 10_000;
 pub const ADDRESS_POOL: &str = "10.0.0.0/8";
 /// Prefix length of such a subnet.
 pub const SUBNET_PREFIX: u8 = 24;
+/// Most subnets of one network.
+pub const SUBNETS_MAX: usize = 64;
 /// The network that leads from published ports to tasks, if nobody has made another one.
 pub const INGRESS_NETWORK: &str = "ingress";
 /// Published ports that a spec leaves open are given numbers from here,
@@ -89,3 +91,11 @@ pub const ROLE_CLIENT: &str = "swarm-client";
 pub const ROLE_DOCKER: &str = "swarm-docker";
 /// Label on objects that names the stack they belong to.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Between two measurements of what a node's containers use.
+pub const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Status message of a node that has not been heard since its cluster was recovered or restored.
+pub const AWAITED: &str = "awaited after a recovery";
+
+/// How the file of a backup begins.
+pub const BACKUP_MAGIC: &[u8] = b"swarm backup 1\n";

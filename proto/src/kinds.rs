@@ -197,6 +197,27 @@ macro_rules! named_by_spec {
 
 named_by_spec!(Cluster, Config, Network, Secret, Service);
 
+impl Node {
+    /// The name of its host; its ID while that is not known.
+    #[must_use]
+    pub fn hostname(&self) -> &str {
+        let known = self.description.as_ref().map(|known| &known.hostname);
+        known.filter(|name| !name.is_empty()).unwrap_or(&self.id)
+    }
+
+    /// Digests of the root that has issued its certificate, and of the one that it trusts.
+    #[must_use]
+    pub fn roots(&self) -> [&str; 2] {
+        match &self.description {
+            Some(known) if known.issuer_digest.is_empty() => {
+                [&known.trust_root_digest; 2].map(String::as_str)
+            }
+            Some(known) => [&known.issuer_digest, &known.trust_root_digest],
+            None => [""; 2],
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message as _;

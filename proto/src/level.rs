@@ -5,10 +5,11 @@
 //! nodes that can run them, and an agent refuses assignments that need more than it has.
 
 use crate::names::is_attachment;
+use crate::network::{Driver, SLOT_ADDRESSES};
 use crate::v1::service_mode::Mode;
 use crate::v1::{
-    ContainerSpec, MountType, Object, PortConfig, PublishMode, ServiceSpec, StoreAction, Task,
-    TaskSpec, Transaction, object, store_action,
+    ContainerSpec, MountType, Network, Object, PortConfig, PublishMode, ServiceSpec, StoreAction,
+    Task, TaskSpec, Transaction, object, store_action,
 };
 
 /// What this build can do. One more with everything that an earlier build would refuse, ignore or do otherwise: a kind of
@@ -21,7 +22,15 @@ use crate::v1::{
 /// 4: secrets, configs and named volumes of services.
 /// 5: jobs; what tasks have of their nodes; services that wait for others; stacks; what only clients of Docker's API say of
 /// the cluster.
-pub const LEVEL: u32 = 5;
+/// 6: networks that are encrypted, have IPv6, grow, have a policy, or are no overlays; addresses of slots.
+/// 7: epochs, backups, new roots, autolock, roles of people; measured use; tasks that move, or wait for a silent node.
+pub const LEVEL: u32 = 7;
+
+/// Since this level a cluster can be recovered, rotate its root and upgrade itself.
+pub const OPERATIONS: u32 = 7;
+
+/// Since this level networks can be more than a plain overlay of IPv4.
+pub const NETWORKS: u32 = 6;
 
 /// Since this level an agent opens the connections to its node's API that managers ask for.
 pub const RELAY: u32 = 3;
@@ -29,6 +38,22 @@ pub const RELAY: u32 = 3;
 /// The level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    if task
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.stops_after().is_some())
+    {
+        return OPERATIONS;
+    }
+    let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    if task
+        .networks
+        .iter()
+        .any(|network| network.level >= NETWORKS)
+        || ports.any(is_at_ipv6)
+    {
+        return NETWORKS;
+    }
     if task.spec.as_ref().is_some_and(|spec| is_since_fifth(spec)) {
         return 5;
     }
@@ -43,6 +68,33 @@ pub fn to_run(task: &Task) -> u32 {
         || task.spec.as_ref().is_some_and(|spec| is_asked_early(spec))
         || ports.into_iter().any(is_since_second);
     if second { 2 } else { 1 }
+}
+
+/// The level that a node must have to be on this network; 0 = any. An older one would send in the clear what is to be
+/// encrypted, or let in who is to be refused.
+#[must_use]
+pub fn to_join(network: &Network) -> u32 {
+    let is_new = network.is(|spec| {
+        let pools = spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs);
+        spec.ipv6
+            || spec.is_encrypted()
+            || spec.policy.is_some()
+            || spec.kind() != Driver::Overlay
+            || network.subnets.len() > pools.len().max(1)
+            || pools
+                .iter()
+                .any(|pool| !pool.auxiliary_addresses.is_empty())
+    });
+    if is_new { NETWORKS } else { 0 }
+}
+
+fn is_at_ipv6(port: &PortConfig) -> bool {
+    port.address.parse::<std::net::Ipv6Addr>().is_ok()
+}
+
+fn has_slot_addresses(spec: &ServiceSpec) -> bool {
+    let mut networks = spec.task.iter().flat_map(|task| &task.networks);
+    networks.any(|network| network.driver_opts.contains_key(SLOT_ADDRESSES))
 }
 
 /// Secrets, configs or named volumes.
@@ -99,8 +151,43 @@ fn is_since_third(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Host && !port.address.is_empty()
 }
 
+/// Whether it has a field that came with [`OPERATIONS`].
+fn has_operations(object: &object::Object) -> bool {
+    match object {
+        object::Object::Cluster(cluster) => {
+            cluster.epoch > 0
+                || cluster.gathering
+                || cluster.backup_schedule.is_some()
+                || cluster
+                    .root_ca
+                    .iter()
+                    .any(|root| root.next.is_some() || !root.former.is_empty())
+                || cluster
+                    .spec
+                    .iter()
+                    .any(|spec| spec.autolock || spec.rebalance_per_hour > 0)
+                || cluster
+                    .client_certificates
+                    .iter()
+                    .any(|known| known.rights.is_some())
+        }
+        object::Object::Node(node) => node
+            .spec
+            .iter()
+            .any(|spec| spec.rolling_drain || spec.excused_until.is_some()),
+        object::Object::Service(service) => service.spec.iter().any(|spec| {
+            spec.autoscale().is_some() || spec.task.iter().any(|task| task.silence.is_some())
+        }),
+        object::Object::Task(task) => task.moving || task.sidelined,
+        _ => false,
+    }
+}
+
 /// The level that apply needs for what is in an object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(has_operations) {
+        return OPERATIONS;
+    }
     let publishes = |spec: &ServiceSpec| {
         let ports = spec.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
         ports.into_iter().any(is_since_second)
@@ -163,7 +250,14 @@ fn of_object(object: &Object) -> u32 {
         (_, _, _, true) => 2,
         _ => 1,
     };
-    object.kind().since().max(needed)
+    let of_networks = match &object.object {
+        Some(object::Object::Network(network)) => to_join(network),
+        Some(object::Object::Service(service)) if service.spec.iter().any(has_slot_addresses) => {
+            NETWORKS
+        }
+        _ => 0,
+    };
+    object.kind().since().max(needed).max(of_networks)
 }
 
 /// The level that a manager must have to apply this transaction.
@@ -194,5 +288,6 @@ fn of_action(action: &StoreAction) -> u32 {
         )
         | None => 1,
         Some(Action::ApplyStaged(_)) => 5,
+        Some(Action::Usage(_)) => OPERATIONS,
     }
 }

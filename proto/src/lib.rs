@@ -7,6 +7,7 @@ mod assignments;
 pub mod codec;
 pub mod defaults;
 pub mod errors;
+mod hop;
 pub mod host;
 pub mod id;
 pub mod image;
@@ -16,13 +17,17 @@ pub mod level;
 pub mod log_driver;
 pub mod museum;
 pub mod names;
+pub mod network;
+pub mod policy;
 pub mod replace;
+mod rights;
 mod secrecy;
 mod shared;
 pub mod size;
 pub mod task_state;
 pub mod template;
 pub mod timer;
+mod usage;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.
 #[allow(missing_docs, clippy::all)] // generated: the comments are in the .proto files

@@ -25,6 +25,7 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
         && old.networks == new.networks
         && old.force_update == new.force_update
         && old.host == new.host
+        && old.stops_after() == new.stops_after()
         && old.log_driver == new.log_driver
         && old.generic_resources == new.generic_resources
         && placement(old) == placement(new)

@@ -7,12 +7,11 @@
 //! namespace, and [`Lab::down`] ends the processes of the lab only: those that
 //! are in one of its namespaces, or descend from one that is.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::CString;
-use std::fs::{self, File};
+mod processes;
+
+use std::collections::BTreeMap;
+use std::fs;
 use std::io::Write as _;
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -20,14 +19,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use nix::mount::{MsFlags, mount};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigHandler, Signal, kill, signal};
 use nix::unistd::Pid;
-use rustix::process::{PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 
+pub use self::processes::alive;
+use self::processes::{
+    Namespaces, enter, hold, is_holder, namespaces_of, processes_in, reap_later, remove_cgroups,
+};
 use crate::faults::{self, Skew};
 
 /// The images, kept between labs because making them takes a while.
@@ -428,7 +427,7 @@ impl Lab {
             .spawn()
             .with_context(|| format!("starting swarmd of {host}"))?;
         let pid = i32::try_from(child.id())?;
-        reap_later(child);
+        let end = reap_later(child);
         if let Some(entry) = self.hosts.get_mut(host) {
             entry.swarmd = Some(pid);
         }
@@ -447,7 +446,8 @@ impl Lab {
         )?;
         ensure!(
             answers,
-            "swarmd of {host} has ended; its log ends with:\n{}",
+            "swarmd of {host} has ended ({}); its log ends with:\n{}",
+            end.join().map_err(|_| anyhow!("waiting for swarmd"))??,
             tail(&log_path, 20)
         );
         Ok(())
@@ -616,6 +616,8 @@ impl Lab {
         if self.switch != 0 {
             holders.push(self.switch);
         }
+        // After a lab was killed, or the machine restarted, these numbers may be of other processes.
+        holders.retain(|&pid| is_holder(pid));
         // What is killed may have forked meanwhile: look until nothing is left. By then nobody holds the
         // namespaces any more that tell whose it is.
         let mut namespaces = Namespaces::new();
@@ -922,218 +924,9 @@ fn faults_file(host: &str) -> PathBuf {
     host_dir(host).join("faults")
 }
 
-/// Starts a process that sleeps in namespaces of its own, with `binds` (source, target) mounted.
-fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> {
-    let binds: Vec<(CString, CString)> = binds
-        .iter()
-        .map(|(source, target)| Ok((c_path(source)?, c_path(target)?)))
-        .collect::<Result<_>>()?;
-    let name = hostname.to_owned();
-    let mut command = Command::new("sleep");
-    command
-        .arg("infinity")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    // SAFETY: between fork and exec only system calls are made, on strings made before.
-    unsafe {
-        command.pre_exec(move || {
-            nix::unistd::setsid()?;
-            unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
-            nix::unistd::sethostname(&name)?;
-            let none: Option<&str> = None;
-            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-            // As systemd has it: containers may share mounts with their host.
-            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none)?;
-            for (source, target) in &binds {
-                mount(
-                    Some(source.as_c_str()),
-                    target.as_c_str(),
-                    none,
-                    MsFlags::MS_BIND,
-                    none,
-                )?;
-            }
-            Ok(())
-        });
-    }
-    // spawn returns only after the child's exec: the namespaces are there then.
-    let child = command
-        .spawn()
-        .with_context(|| format!("making the namespaces of {hostname}"))?;
-    let pid = i32::try_from(child.id())?;
-    reap_later(child);
-    Ok(pid)
-}
-
-/// Makes `command` start in the namespaces of process `holder`.
-fn enter(command: &mut Command, holder: i32) -> Result<()> {
-    let open = |kind: &str| {
-        fs::File::open(format!("/proc/{holder}/ns/{kind}"))
-            .with_context(|| format!("the lab's process {holder} is gone; run `deploy/lab down`"))
-    };
-    let (net, uts, mnt) = (open("net")?, open("uts")?, open("mnt")?);
-    // SAFETY: setns is a system call; the files stay open in the closure.
-    unsafe {
-        command.pre_exec(move || {
-            for (file, flag) in [
-                (&net, CloneFlags::CLONE_NEWNET),
-                (&uts, CloneFlags::CLONE_NEWUTS),
-                (&mnt, CloneFlags::CLONE_NEWNS),
-            ] {
-                setns(file, flag)?;
-            }
-            Ok(())
-        });
-    }
-    // The working directory is the host's own after entering its mounts.
-    command.current_dir("/");
-    Ok(())
-}
-
-/// Collects the exit status so that no zombie stays while this process lives.
-fn reap_later(mut child: std::process::Child) {
-    std::thread::spawn(move || child.wait());
-}
-
-/// Whether a process exists and is no zombie, none of its threads running any more.
-#[must_use]
-pub fn alive(pid: i32) -> bool {
-    // The state of the process is that of its first thread; the others may still hold
-    // its sockets. A pidfd is readable when all have ended.
-    let fd = rustix::process::Pid::from_raw(pid)
-        .and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-    let Some(fd) = fd else {
-        return false;
-    };
-    let mut polled = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
-    !matches!(poll(&mut polled, PollTimeout::ZERO), Ok(ready) if ready > 0)
-}
-
-/// A namespace that the process is in, while there is one.
-fn namespace(pid: i32, kind: &str) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok()
-}
-
-/// Namespaces by name, each held open: the name of one that is gone is soon that of somebody else's.
-type Namespaces = BTreeMap<PathBuf, File>;
-
-/// The namespaces of the lab that are held.
-fn namespaces_of(holders: &[i32]) -> Result<Namespaces> {
-    let mut namespaces = Namespaces::new();
-    for &holder in holders {
-        for kind in ["net", "mnt"] {
-            if let Some(name) = namespace(holder, kind)
-                && let Ok(file) = File::open(format!("/proc/{holder}/ns/{kind}"))
-            {
-                namespaces.insert(name, file);
-            }
-        }
-        // Sandboxes: containers whose shim is gone are found by them.
-        if let Ok(entries) = fs::read_dir(format!("/proc/{holder}/root/run/swarm/netns")) {
-            for entry in entries.flatten() {
-                if let Ok(file) = File::open(entry.path())
-                    && let Ok(meta) = file.metadata()
-                {
-                    namespaces.insert(PathBuf::from(format!("net:[{}]", meta.ino())), file);
-                }
-            }
-        }
-    }
-    for own in ["net", "mnt"] {
-        if let Some(own) = namespace(i32::try_from(std::process::id())?, own) {
-            namespaces.remove(&own);
-        }
-    }
-    Ok(namespaces)
-}
-
-/// Every process that is in one of the namespaces, or descends from one that is.
-fn processes_in(namespaces: &Namespaces) -> Result<BTreeSet<i32>> {
-    let mut parents = BTreeMap::new();
-    let mut found: BTreeSet<i32> = BTreeSet::new();
-    for entry in fs::read_dir("/proc")?.flatten() {
-        let Some(pid) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse::<i32>().ok())
-        else {
-            continue;
-        };
-        if !alive(pid) {
-            continue;
-        }
-        if ["net", "mnt"]
-            .iter()
-            .any(|kind| namespace(pid, kind).is_some_and(|ns| namespaces.contains_key(&ns)))
-        {
-            found.insert(pid);
-        }
-        if let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat"))
-            && let Some(end) = stat.rfind(')')
-            && let Some(parent) = stat[end + 2..]
-                .split(' ')
-                .nth(1)
-                .and_then(|p| p.parse::<i32>().ok())
-        {
-            parents.insert(pid, parent);
-        }
-    }
-    loop {
-        let more: Vec<i32> = parents
-            .iter()
-            .filter(|(pid, parent)| found.contains(parent) && !found.contains(pid))
-            .map(|(pid, _)| *pid)
-            .collect();
-        if more.is_empty() {
-            return Ok(found);
-        }
-        found.extend(more);
-    }
-}
-
-fn remove_cgroups() -> Result<()> {
-    fn remove(dir: &Path) -> std::io::Result<()> {
-        for entry in fs::read_dir(dir)?.flatten() {
-            if entry.file_type()?.is_dir() {
-                remove(&entry.path())?;
-            }
-        }
-        // A container that was being made when its swarmd was killed is in no namespace known to be the lab's.
-        let processes = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        for pid in processes.lines().filter_map(|line| line.parse().ok()) {
-            if pid > 0 {
-                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-            }
-        }
-        fs::remove_dir(dir)
-    }
-    let Ok(hierarchies) = fs::read_dir("/sys/fs/cgroup") else {
-        return Ok(());
-    };
-    let mut dirs: Vec<PathBuf> = hierarchies
-        .flatten()
-        .map(|e| e.path().join(lab_name()))
-        .collect();
-    dirs.push(Path::new("/sys/fs/cgroup").join(lab_name()));
-    for dir in dirs.iter().filter(|dir| dir.is_dir()) {
-        // A cgroup stays busy until the kernel has let go of the last process.
-        wait_until(
-            Duration::from_secs(10),
-            &format!("{} is removed", dir.display()),
-            || Ok(remove(dir).map(Some)?),
-        )?;
-    }
-    Ok(())
-}
-
 /// The last lines of a file.
 pub(crate) fn tail(path: &Path, lines: usize) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let all: Vec<&str> = text.lines().collect();
     all[all.len().saturating_sub(lines)..].join("\n")
-}
-
-fn c_path(path: &Path) -> Result<CString> {
-    Ok(CString::new(path.as_os_str().as_encoded_bytes())?)
 }

@@ -93,6 +93,10 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
                 .collect(),
         };
         SandboxAttachment {
+            addr6: match endpoint.address6.as_str() {
+                "" if endpoint.attachment.is_empty() => endpoint.wanted_address6,
+                _ => endpoint.address6,
+            },
             mac: endpoint.wanted_mac,
             aliases,
             links,
@@ -166,6 +170,7 @@ pub(crate) fn forget(networking: &mut ContainerNetworking) {
     for endpoint in &mut networking.endpoints {
         endpoint.attachment.clear();
         endpoint.address.clear();
+        endpoint.address6.clear();
     }
     for port in &mut networking.ports {
         port.bound_port = 0;
@@ -194,7 +199,18 @@ pub(crate) fn container_config(
     let (hostname, etc_hosts, resolv_conf, netns) = match place {
         Ok((_, sandbox)) => {
             let hostname = own_name(of);
-            let own = sandbox.endpoints.iter().map(|place| &place.addr);
+            let places = of
+                .networking
+                .iter()
+                .flat_map(|networking| &networking.endpoints);
+            let second = places
+                .map(|place| &place.address6)
+                .filter(|addr| !addr.is_empty());
+            let own = sandbox
+                .endpoints
+                .iter()
+                .map(|place| &place.addr)
+                .chain(second);
             let own: Vec<String> = own
                 .map(|addr| addr.split('/').next().unwrap_or(addr).to_owned())
                 .collect();

@@ -111,12 +111,14 @@ pub(crate) async fn attach(
             name: container.name.clone(),
             aliases: names_of(container.spec.as_ref(), &container.id, endpoint),
             address: endpoint.wanted_address.clone(),
+            address6: endpoint.wanted_address6.clone(),
         };
         endpoint.attachment.clone_from(&request.id);
         let attached = shared.attachments.attach(&id, request).await;
         let attached =
             attached.map_err(|status| not_attached(&endpoint.network_name, status.message()))?;
         endpoint.address = attached.address;
+        endpoint.address6 = attached.address6;
     }
     Ok(())
 }

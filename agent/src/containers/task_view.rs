@@ -58,7 +58,8 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         pid: status.map_or(0, |status| status.pid),
         exit_code: status.map_or(0, |status| status.exit_code),
         oom_killed: status.is_some_and(|status| status.oom_killed),
-        started_at: at,
+        // An agent that restarts reports anew.
+        started_at: task.running_since.or(at),
         ..ContainerProgress::default()
     };
     if phase == ContainerPhase::Exited {
@@ -79,6 +80,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         network_id: place.network_id.clone(),
         aliases: place.aliases.clone(),
         address: place.addresses.first().cloned().unwrap_or_default(),
+        address6: place.addresses.get(1).cloned().unwrap_or_default(),
         ..ContainerEndpoint::default()
     });
     let ports = view.status.ports.iter();

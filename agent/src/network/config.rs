@@ -12,8 +12,7 @@ pub struct DataplaneConfig {
     /// Subnets for the gateway bridge, in order of preference: the first that no route of the host overlaps.
     /// Of IPv4, as all that makes the host forward for containers and hold their ports.
     pub gateway_pools: Vec<Ipv4Net>,
-    /// This binary (or one like it), run as `names_exe names …` for the name server:
-    /// it must hand those arguments to [`super::names::names_main`].
+    /// This binary (or one like it), run for the name server and for WireGuard: it must call [`super::reexec`].
     pub names_exe: PathBuf,
     /// The host's name servers.
     pub resolv_conf: PathBuf,

@@ -12,7 +12,7 @@ use super::gateway::{Gateway, gateway_id};
 use super::inner::Inner;
 use super::names::upstream::HostFile;
 use super::names::wire::{NetworkNames, SandboxNames, TaskNames};
-use super::overlay::{mac_of, short};
+use super::overlay::{mac_of, mac_text, short};
 use super::sandbox::{LiveSandbox, is_persons, label};
 use super::{Endpoint, Sandbox};
 
@@ -48,6 +48,7 @@ impl Inner {
     /// What the name server is to know of a sandbox.
     pub(super) fn names_of(&self, live: &LiveSandbox) -> SandboxNames {
         let spec = &live.plan.spec;
+        let has_router = self.router_of(&live.plan).is_some();
         let gateway = self.gateway.lock();
         let id = match is_persons(&spec.owner) {
             true => docker_id(spec.owner.as_str()),
@@ -71,8 +72,13 @@ impl Inner {
             links: (spec.attachments.iter())
                 .flat_map(|place| place.links.iter().cloned())
                 .collect(),
-            addrs: addrs.map(|addr| addr.addr()).collect(),
-            external: live.gateway_addr.is_some() || gateway.way_out(&live.plan.bridges).is_some(),
+            addrs: addrs
+                .chain(live.plan.second.values().copied())
+                .map(|addr| addr.addr())
+                .collect(),
+            external: has_router
+                || live.gateway_addr.is_some()
+                || gateway.way_out(&live.plan.bridges).is_some(),
             nameservers: spec.nameservers.clone(),
             search: spec.search.clone(),
         }
@@ -123,7 +129,7 @@ fn endpoints(live: &LiveSandbox, gateway: &Gateway) -> Vec<Endpoint> {
         Some(Endpoint {
             network_id: network.clone(),
             addr: addr.to_string(),
-            mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
+            mac: mac_text(mac),
             gateway: gateway.host_addr(network),
             link: live.links.get(network)?.clone(),
         })

@@ -214,7 +214,12 @@ impl Dataplane for FakeDataplane {
         Ok(())
     }
 
-    async fn set_underlay(&self, addr: IpAddr, port: u16) -> Result<(), NetworkError> {
+    async fn set_underlay(
+        &self,
+        _: &swarm_proto::NodeId,
+        addr: IpAddr,
+        port: u16,
+    ) -> Result<(), NetworkError> {
         self.change(|state| state.underlay = Some((addr, port)));
         Ok(())
     }

@@ -174,6 +174,8 @@ pub fn sandbox(spec: &SandboxSpec) -> Result<(), String> {
 /// What is wrong with one of them.
 pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(), String> {
     let underlay = overlay::Underlay {
+        link: 2,
+        mesh: [9, 9, 9, 9].into(),
         addr: IpAddr::from([192, 0, 2, 1]),
         port: 4789,
         mtu: 1500,

@@ -16,6 +16,7 @@ use swarm_proto::id::docker_id;
 
 use super::bridges::{BridgePlan, FAMILY, check_subnet};
 use super::host::Host;
+use super::host::family::Family;
 use super::host::netns::{self, Netns};
 use super::host::nft::Value;
 use super::host::route::{Link, Mac, VethEnd};
@@ -103,6 +104,11 @@ impl Bridge {
         Ok(lease)
     }
 
+    /// It is known whose each address is.
+    pub(super) fn is_claimed(&self) -> bool {
+        self.reserved.is_empty()
+    }
+
     fn is_reserved(&self, addr: Ipv4Addr) -> bool {
         self.reserved.contains(&addr) || self.plan.reserved.contains(&addr)
     }
@@ -146,6 +152,8 @@ pub struct Gateway {
     /// Published ports of tasks that an earlier process has left, until they are claimed.
     pub(super) unclaimed: Vec<(&'static str, (Vec<u8>, Value))>,
     pub(super) settings: HostSettings,
+    /// UDP port of the overlays, once it is known.
+    pub(super) vxlan_port: Option<u16>,
 }
 
 /// The gateway bridge, as a network.
@@ -515,7 +523,10 @@ impl Gateway {
     /// Makes rules and settings fit the bridges that are left; `gone` are links of ours that are not.
     fn settle(&mut self, host: &Host, gone: &[&str]) -> Result<(), NetworkError> {
         let refused = failed_to("take back our rules in iptables' FORWARD");
-        let closed = settings::forget_links(host, gone).map_err(refused);
+        let closed = Family::BOTH
+            .into_iter()
+            .try_for_each(|family| settings::forget_links(host, family, gone))
+            .map_err(refused);
         if !self.bridges.is_empty() {
             return closed.and(self.prepare_host(host));
         }
@@ -636,6 +647,7 @@ impl Gateway {
     /// Removes the gateway bridge; and what the host has for bridges, unless persons have any.
     pub(super) fn teardown(&mut self, host: &Host) -> Result<(), NetworkError> {
         self.bridges.remove(BRIDGE);
+        self.vxlan_port = None;
         self.unclaimed.clear();
         let settled = self.settle(host, &[BRIDGE, INGRESS]);
         host.route
@@ -661,6 +673,8 @@ pub(super) fn make(host: &Host, plan: &BridgePlan) -> io::Result<u32> {
             .route
             .link(&plan.link)?
             .ok_or(io::ErrorKind::NotFound)?;
+        // A kernel without IPv6 has no such setting.
+        let _ = host.run(|| netns::sysctl(&format!("ipv6/conf/{}/disable_ipv6", plan.link), "1"));
         host.route.add_address(link.index, IpNet::V4(plan.addr))?;
         Ok(link.index)
     };
@@ -677,7 +691,16 @@ fn way_out(sandbox: &Netns) -> io::Result<Option<IpNet>> {
         return Ok(None);
     };
     let inside = sandbox.route.addresses()?;
-    let own = inside.iter().find(|(_, addr)| addr.contains(&gateway));
+    let links = sandbox.route.links()?;
+    // That of a macvlan network is somebody's router.
+    let is_ours = |index: u32| {
+        links
+            .iter()
+            .any(|link| link.index == index && link.kind == "veth")
+    };
+    let own = inside
+        .iter()
+        .find(|(link, addr)| addr.contains(&gateway) && is_ours(*link));
     Ok(own.and_then(|(_, addr)| IpNet::new(gateway, addr.prefix_len()).ok()))
 }
 
@@ -715,85 +738,4 @@ pub(super) fn check_bridge(plan: &BridgePlan, link: Option<&Link>) -> Result<(),
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn bridge(prefix: u8) -> Bridge {
-        let addr = Ipv4Net::new([172, 18, 0, 1].into(), prefix).unwrap();
-        Bridge::new(BridgePlan::gateway(addr, 1500), 1)
-    }
-
-    fn anywhere() -> BridgePlace {
-        BridgePlace::on(gateway_id())
-    }
-
-    fn owner(name: &str) -> Owner {
-        Owner::Task(name.into())
-    }
-
-    proptest! {
-        #[test]
-        fn leases_are_unique_and_inside_the_subnet(
-            prefix in 24u8..=29,
-            steps in proptest::collection::vec((any::<bool>(), 0u8..40), 0..200),
-        ) {
-            let mut bridge = bridge(prefix);
-            let net = bridge.plan.addr;
-            for (take, task) in steps {
-                let owner = owner(&task.to_string());
-                if !take {
-                    bridge.leases.remove(&owner);
-                    continue;
-                }
-                let room = (1usize << (32 - prefix)) - 3;
-                let full = bridge.leases.len() >= room && !bridge.leases.contains_key(&owner);
-                match bridge.lease(&owner, &anywhere()) {
-                    Ok(Lease { addr, .. }) => {
-                        prop_assert!(net.contains(&addr));
-                        prop_assert!(addr != net.addr());
-                        prop_assert!(addr != net.network() && addr != net.broadcast());
-                        let holders = bridge.leases.values().filter(|held| held.addr == addr).count();
-                        prop_assert_eq!(holders, 1);
-                    }
-                    Err(_) => prop_assert!(full, "{} of {room}", bridge.leases.len()),
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn an_address_rests_before_it_is_given_out_again() {
-        let mut bridge = bridge(24);
-        let (one, two) = (owner("one"), owner("two"));
-        let first = bridge.lease(&one, &anywhere()).unwrap();
-        assert_eq!(first.addr, Ipv4Addr::new(172, 18, 0, 2));
-        bridge.leases.remove(&one);
-        assert_ne!(bridge.lease(&two, &anywhere()).unwrap().addr, first.addr);
-    }
-
-    #[test]
-    fn an_address_that_is_asked_for_is_given_once() {
-        let mut bridge = bridge(24);
-        let at = |last| BridgePlace {
-            addr: Some([172, 18, 0, last].into()),
-            ..anywhere()
-        };
-        let (one, two) = (owner("one"), owner("two"));
-        assert_eq!(bridge.lease(&one, &at(9)).unwrap().addr.octets()[3], 9);
-        assert_eq!(bridge.lease(&one, &at(9)).unwrap().addr.octets()[3], 9);
-        for taken in [at(9), at(1)] {
-            let refused = bridge.lease(&two, &taken);
-            assert!(matches!(refused, Err(NetworkError::AddressTaken)));
-        }
-        let elsewhere = BridgePlace {
-            addr: Some([10, 0, 0, 1].into()),
-            ..anywhere()
-        };
-        assert!(matches!(
-            bridge.lease(&two, &elsewhere),
-            Err(NetworkError::Invalid(_))
-        ));
-    }
-}
+mod tests;

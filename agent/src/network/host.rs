@@ -7,6 +7,7 @@ pub(crate) mod legacy;
 pub(crate) mod netlink;
 pub(crate) mod netns;
 pub(crate) mod nft;
+pub(crate) mod ping;
 pub(crate) mod ports;
 pub(crate) mod route;
 pub(crate) mod settings;

@@ -9,13 +9,12 @@ pub(super) mod sandbox;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
 use super::NetworkView;
-use super::overlay::endpoint_addr;
 
 /// The link into the ingress network, of a node and of a sandbox.
 pub use swarm_proto::defaults::INGRESS_LINK as LINK;
@@ -40,19 +39,21 @@ pub struct Plan {
     pub ports: BTreeMap<Port, Vec<(IpAddr, u16)>>,
     /// Whose port it is, for people.
     pub names: BTreeMap<Port, String>,
-    /// Every task that is there, whether it serves or not.
+    /// The addresses of every task that is there, whether it serves or not.
     pub tasks: BTreeSet<IpAddr>,
+}
+
+impl Plan {
+    /// Some task is published over IPv6, too.
+    pub fn has_ipv6(&self) -> bool {
+        self.tasks.last().is_some_and(IpAddr::is_ipv6)
+    }
 }
 
 /// Published ports lead over it.
 pub(super) fn is_ingress(view: &NetworkView) -> bool {
     let spec = view.network.spec.as_ref();
     spec.is_some_and(|spec| spec.ingress)
-}
-
-/// An IPv4 address: there are published ports at no other.
-fn plain(text: &str) -> Option<IpAddr> {
-    text.parse::<Ipv4Addr>().ok().map(IpAddr::V4)
 }
 
 /// `IPPROTO_…`; `None` for what cannot be published.
@@ -64,16 +65,15 @@ fn protocol(port: &PortConfig) -> Option<u8> {
     }
 }
 
-/// The row is a node's, not a task's.
-fn is_node(row: &EndpointEntry) -> bool {
-    row.task_id == row.node_id
-}
-
 /// What the tables ask of the node with this tunnel address; `None` while it has no place.
 #[must_use]
 pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     let here = here.to_string();
-    let nodes: Vec<_> = view.endpoints.values().filter(|row| is_node(row)).collect();
+    let nodes: Vec<_> = view
+        .endpoints
+        .values()
+        .filter(|row| row.is_node())
+        .collect();
     let own = *nodes.iter().find(|row| row.vtep == here)?;
     let mut plan = Plan {
         own: own.addr.parse().ok()?,
@@ -82,8 +82,8 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         tasks: BTreeSet::new(),
     };
     let mut serving: BTreeMap<&str, Vec<&EndpointEntry>> = BTreeMap::new();
-    for row in view.endpoints.values().filter(|row| !is_node(row)) {
-        plan.tasks.extend(endpoint_addr(row));
+    for row in view.endpoints.values().filter(|row| !row.is_node()) {
+        plan.tasks.extend(row.addrs());
         if row.ready && !row.draining {
             serving.entry(&row.service_id).or_default().push(row);
         }
@@ -92,7 +92,7 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         let tasks = serving.get(service.service_id.as_str());
         let tasks = tasks.into_iter().flatten();
         let mut tasks: Vec<_> = tasks
-            .filter_map(|task| Some((endpoint_addr(task)?, task)))
+            .flat_map(|task| task.addrs().map(move |addr| (addr, task)))
             .collect();
         // Each node begins elsewhere, so that one request to each spreads as well.
         tasks.sort_by_cached_key(|(place, _)| {
@@ -106,8 +106,8 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
             let at = match config.address.strip_prefix("node.labels.") {
                 _ if config.address.is_empty() => Some(None),
                 // A node without the label does not publish the port.
-                Some(key) => own.addresses.get(key).map(|at| plain(at)),
-                None => Some(plain(&config.address)),
+                Some(key) => own.addresses.get(key).map(|at| at.parse().ok()),
+                None => Some(config.address.parse().ok()),
             };
             let (Some(at), Some(protocol)) = (at, protocol(config)) else {
                 continue;

@@ -8,11 +8,13 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::host::family::Family;
 use super::host::netns;
 use super::host::watcher::HostWatcher;
 use super::ingress::LINK as INGRESS;
 use super::inner::{Inner, no_data_path};
-use super::{NetworkError, failed_to};
+use super::upkeep::clear_the_way;
+use super::{BRIDGE, NetworkError, failed_to};
 use crate::timing::{CHANGES_PAUSE_MAX, CHANGES_SETTLE, LOOK_INTERVAL, MEND_RETRY_MAX};
 
 impl Inner {
@@ -23,6 +25,17 @@ impl Inner {
             let host = self.host.lock();
             let placed = self.place.lock().network().is_some();
             let mut mended = self.gateway.lock().mend(&host, placed.then_some(INGRESS))?;
+            if self.ipv6.lock().is_on() {
+                self.sync_ipv6(&host, &self.gateway.lock())?;
+                let links: Vec<String> = [BRIDGE]
+                    .into_iter()
+                    .chain(placed.then_some(INGRESS))
+                    .map(str::to_owned)
+                    .collect();
+                let mut more = clear_the_way(&host, Family::V6, &links, &mut mended.restored)?;
+                more.retain(|problem| !mended.problems.contains(problem));
+                mended.problems.extend(more);
+            }
             let mut place = self.place.lock();
             if place.mend(&host)? {
                 mended
@@ -33,8 +46,7 @@ impl Inner {
             mended
         };
         let (mut result, mut later) = (Ok(()), false);
-        let slots: Vec<_> = self.sandboxes.lock().values().cloned().collect();
-        for slot in slots {
+        for slot in self.all_sandboxes() {
             // Somebody who works on it now sees to it as well.
             let Some(mut slot) = slot.try_lock() else {
                 continue;
@@ -51,8 +63,7 @@ impl Inner {
             }
             result = result.and(keep_file(&live.netns, &mut mended.restored));
         }
-        let slots: Vec<_> = self.networks.lock().values().cloned().collect();
-        for slot in slots {
+        for (_, slot) in self.all_networks() {
             if let Some(slot) = slot.try_lock()
                 && let Some(overlay) = slot.as_ref()
             {
@@ -72,6 +83,8 @@ impl Inner {
             Err(error) => result = result.and(Err(error)),
         }
         if !mended.restored.is_empty() {
+            mended.restored.sort();
+            mended.restored.dedup();
             let what = mended.restored.join(", ");
             tracing::warn!("another program has changed this host's network; put back: {what}");
         }

@@ -1,10 +1,12 @@
 //! The dataplane on the Linux kernel.
 //!
 //! The thin shell around the pure parts: it remembers what it has made, and turns each call into a
-//! comparison of what is wanted with what is there. Kernel calls run on threads that may block. Locks are taken in the
-//! order sandbox, network, gateway, and none is held across an await.
+//! comparison of what is wanted with what is there. Kernel calls run on threads that may block.
+//!
+//! Locks are taken in this order: `placing` or a sandbox, a network, `meshes` or `host`, `gateway`, `place` or `ipv6`. Under any
+//! of them the others are held for a moment. Only `probing`, `settling` and then `applying` are held across an await.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -12,25 +14,29 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use bytes::Bytes;
 use parking_lot::Mutex;
-use swarm_proto::NetworkId;
-use swarm_proto::v1::{BridgeNetwork, Network};
+use swarm_proto::network::{Driver, GATEWAY_IPV6, INGRESS_IPV6};
+use swarm_proto::v1::{BridgeNetwork, CheckNodeResponse, Denial, Hop, Network, NetworkSpec, Trial};
+use swarm_proto::{NetworkId, NodeId};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::bridges::{BridgePlan, DEFAULT, free_subnet};
+use super::check;
 pub use super::config::DataplaneConfig;
 use super::drain;
+use super::gateway::Gateway;
 use super::host::Host;
 use super::host::watcher::HostWatcher;
 use super::ingress::is_ingress;
 use super::inner::{Inner, Slot};
+use super::ipv6::Ipv6Gateway;
 use super::keeper::keep;
-use super::names::client::{Names, names_of};
+use super::mesh::Meshes;
+use super::names::client::Names;
 use super::names::wire::SandboxNames;
-use super::overlay::{Shape, endpoint_addr};
 use super::sandbox::{LiveSandbox, SandboxPlan, is_persons};
 use super::{Dataplane, NetworkError, NetworkView, Sandbox, SandboxSpec, failed_to};
 use crate::owner::Owner;
@@ -40,6 +46,7 @@ use crate::owner::Owner;
 pub struct KernelDataplane {
     inner: Arc<Inner>,
     problems: watch::Receiver<Vec<String>>,
+    tunnel_key: watch::Receiver<Bytes>,
     keeper: Mutex<Option<JoinHandle<()>>>,
     /// Held by whoever tells the name server of bridges.
     naming: tokio::sync::Mutex<()>,
@@ -53,25 +60,31 @@ impl KernelDataplane {
     /// # Errors
     /// The run directory or a netlink socket cannot be made.
     pub fn new(config: DataplaneConfig) -> Result<Self, NetworkError> {
-        let directory = config.run_dir.join("netns");
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)
-            .map_err(failed_to(format!("create {}", directory.display())))?;
-        let netns = match &config.host_netns {
-            Some(path) => {
-                Some(fs::File::open(path).map_err(failed_to(format!("open {}", path.display())))?)
-            }
-            None => None,
+        let mesh_dir = config.run_dir.join("mesh");
+        for directory in [&config.run_dir.join("netns"), &mesh_dir] {
+            let made = fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(directory);
+            made.map_err(failed_to(format!("create {}", directory.display())))?;
+        }
+        let open_host = || {
+            let netns = config.host_netns.as_ref().map(|path| {
+                fs::File::open(path).map_err(failed_to(format!("open {}", path.display())))
+            });
+            Host::open(netns.transpose()?)
+                .map_err(failed_to("open netlink sockets (is this root?)"))
         };
-        let host = Host::open(netns)
-            .map_err(failed_to("open netlink sockets (is this root?)".to_owned()))?;
+        let host = open_host()?;
+        let meshes = Meshes::open(&mesh_dir, open_host()?, config.names_exe.clone());
+        let meshes = meshes.map_err(failed_to(format!("open {}", mesh_dir.display())))?;
+        let tunnel_key = meshes.tunnel.keys.announced();
         let watcher = HostWatcher::open(host.fd()).map_err(failed_to(
             "listen to changes of this host's network".to_owned(),
         ))?;
         let names = Names::new(&config);
         let inner = Arc::new(Inner {
+            ipv6: Mutex::new(Ipv6Gateway::new(config.run_dir.join("ipv6-settings"))),
             config,
             host: Mutex::new(host),
             data_path: Mutex::default(),
@@ -80,17 +93,31 @@ impl KernelDataplane {
             views: Mutex::default(),
             networks: Mutex::default(),
             sandboxes: Mutex::default(),
-            gateway: Mutex::default(),
+            gateway: Mutex::new(Gateway {
+                vxlan_port: meshes.vxlan_port(),
+                ..Gateway::default()
+            }),
             placing: Mutex::default(),
             place: Mutex::default(),
             look: Notify::new(),
+            meshes: Mutex::new(meshes),
+            reach: Mutex::default(),
+            applying: Default::default(),
+            probing: Default::default(),
+            settling: Default::default(),
+            findings: Mutex::default(),
             names,
         });
         let cancel = CancellationToken::new();
         let (sender, problems) = watch::channel(Vec::new());
         let keeper = keep(Arc::clone(&inner), watcher, sender, cancel.clone());
+        let checks = check::run(Arc::clone(&inner), cancel.clone());
+        let keeper = async {
+            tokio::join!(keeper, checks);
+        };
         Ok(Self {
             inner,
+            tunnel_key,
             problems,
             keeper: Mutex::new(Some(tokio::spawn(keeper))),
             naming: tokio::sync::Mutex::default(),
@@ -110,38 +137,6 @@ impl KernelDataplane {
         }
         self.inner.names.close().await;
     }
-
-    async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Inner) -> Result<T, NetworkError> + Send + 'static,
-    ) -> Result<T, NetworkError> {
-        let inner = Arc::clone(&self.inner);
-        tokio::task::spawn_blocking(move || work(&inner))
-            .await
-            .map_err(failed_to("run a kernel call".to_owned()))?
-    }
-
-    /// Brings balancing of all sandboxes on a network up to date, side by side.
-    async fn balance(&self, network: &NetworkId, gone: Vec<IpAddr>) -> Result<(), NetworkError> {
-        let slots: Vec<Slot<LiveSandbox>> = self.inner.sandboxes.lock().values().cloned().collect();
-        let gone = Arc::new(gone);
-        let mut work = Vec::new();
-        for slot in slots {
-            let network = network.clone();
-            let gone = Arc::clone(&gone);
-            work.push(self.blocking(move |inner| {
-                let mut slot = slot.lock();
-                match slot.as_mut() {
-                    Some(live) if live.plan.attachments.iter().any(|(id, _)| *id == network) => {
-                        inner.balance_one(live, &gone)
-                    }
-                    _ => Ok(()),
-                }
-            }));
-        }
-        try_join_all(work).await?;
-        Ok(())
-    }
 }
 
 #[async_trait::async_trait]
@@ -153,9 +148,28 @@ impl Dataplane for KernelDataplane {
         let reconciled = self.reconcile(Vec::new()).await;
         self.inner.names.end().await;
         let gone = self
+            .inner
             .blocking(|inner| {
+                *inner.findings.lock() = Default::default();
+                let forgotten = inner
+                    .meshes
+                    .lock()
+                    .tunnel
+                    .keys
+                    .forget()
+                    .map_err(failed_to("make a new WireGuard key"));
                 let host = inner.host.lock();
-                inner.gateway.lock().teardown(&host)
+                let withdrawn = inner
+                    .ipv6
+                    .lock()
+                    .withdraw(&host)
+                    .map_err(failed_to("take back our settings of IPv6"));
+                inner
+                    .gateway
+                    .lock()
+                    .teardown(&host)
+                    .and(withdrawn)
+                    .and(forgotten)
             })
             .await;
         reconciled.and(gone)
@@ -192,6 +206,7 @@ impl Dataplane for KernelDataplane {
     async fn ensure_bridge(&self, bridge: &BridgeNetwork) -> Result<BridgeNetwork, NetworkError> {
         let mut bridge = bridge.clone();
         let (bridge, id) = self
+            .inner
             .blocking(move |inner| {
                 let id = NetworkId::from(&bridge.id);
                 let overlays = inner.overlay_subnets();
@@ -226,68 +241,43 @@ impl Dataplane for KernelDataplane {
 
     async fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError> {
         let of = id.clone();
-        self.blocking(move |inner| {
-            let host = inner.host.lock();
-            inner.gateway.lock().remove(&host, &of)
-        })
-        .await?;
+        self.inner
+            .blocking(move |inner| {
+                let host = inner.host.lock();
+                inner.gateway.lock().remove(&host, &of)
+            })
+            .await?;
         self.inner.names.remove_network(id).await
     }
 
-    async fn set_underlay(&self, addr: IpAddr, port: u16) -> Result<(), NetworkError> {
-        if !addr.is_ipv4() {
-            return Err(NetworkError::Invalid(format!(
-                "overlay networks need an IPv4 address between nodes, and this node has {addr}"
-            )));
-        }
-        *self.inner.data_path.lock() = Some((addr, port));
-        self.blocking(|inner| inner.find_underlay().map(|_| ()))
+    async fn set_underlay(
+        &self,
+        node: &NodeId,
+        addr: IpAddr,
+        port: u16,
+    ) -> Result<(), NetworkError> {
+        *self.inner.data_path.lock() = Some((node.clone(), addr, port));
+        self.inner
+            .blocking(move |inner| {
+                inner.find_underlay()?;
+                let host = inner.host.lock();
+                inner.gateway.lock().set_vxlan_port(&host, port)
+            })
             .await
     }
 
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError> {
-        let view = Arc::new(view);
-        let network = NetworkId::from(&view.network.id);
-        let old = self
-            .inner
-            .views
-            .lock()
-            .insert(network.clone(), Arc::clone(&view));
-        if is_ingress(&view) {
-            return self.set_ingress(view).await.map(|()| Duration::ZERO);
-        }
-        let gone = old.map_or_else(Vec::new, |old| gone_addresses(&old, &view));
-        {
-            let (network, view) = (network.clone(), Arc::clone(&view));
-            self.blocking(move |inner| {
-                let slot = inner.network_slot(&network);
-                let mut slot = slot.lock();
-                match (slot.as_mut(), inner.view(&network)) {
-                    (Some(overlay), Some(newest)) => inner.sync_network(overlay, &newest),
-                    (None, _) => {
-                        // Refused now rather than when the first task needs it.
-                        match *inner.underlay.lock() {
-                            Some(underlay) => Shape::parse(&view, underlay).map(drop),
-                            None => Ok(()),
-                        }
-                    }
-                    (Some(_), None) => Ok(()),
-                }
-            })
-            .await?;
-        }
-        let (balanced, named) = tokio::join!(
-            self.balance(&network, gone),
-            self.inner.names.set_network(names_of(&view))
-        );
-        balanced.and(named)
+        self.inner.set_table(view).await
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        let _turn = self.inner.applying.read().await;
         self.inner.views.lock().remove(network);
+        self.inner.reach.lock().mtus.remove(network);
         // It may have been the ingress network, and an earlier attempt may have failed.
         let left = network.clone();
-        self.blocking(move |inner| inner.sync_ingress(&left))
+        self.inner
+            .blocking(move |inner| inner.sync_ingress(&left))
             .await?;
         {
             let mut networks = self.inner.networks.lock();
@@ -301,7 +291,7 @@ impl Dataplane for KernelDataplane {
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError> {
         let plan = self.plan(spec)?;
         let owner = plan.spec.owner.clone();
-        let made = self.blocking(move |inner| ensure(inner, plan)).await;
+        let made = self.inner.blocking(move |inner| ensure(inner, plan)).await;
         let Ensured {
             sandbox,
             names,
@@ -325,6 +315,16 @@ impl Dataplane for KernelDataplane {
             }
             return Err(error);
         }
+        // Its program may call at once, and finds only tasks on nodes that were heard.
+        let mut views = spec
+            .attachments
+            .iter()
+            .filter_map(|place| self.inner.view(&place.network_id));
+        if views.any(|view| view.network.is(NetworkSpec::is_encrypted))
+            && let Err(error) = self.inner.settle().await
+        {
+            tracing::warn!(%owner, %error, "networks do not follow their tunnels yet");
+        }
         Ok(sandbox)
     }
 
@@ -339,6 +339,7 @@ impl Dataplane for KernelDataplane {
         let named = self.inner.names.remove_sandbox(owner).await;
         let of = owner.clone();
         let removed = self
+            .inner
             .blocking(move |inner| {
                 let slot = inner.sandboxes.lock().get(&of).cloned();
                 match slot.and_then(|slot| slot.lock().take()) {
@@ -356,24 +357,31 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
-        self.blocking(|inner| {
-            let slots: Vec<_> = inner
-                .networks
-                .lock()
-                .iter()
-                .map(|(id, slot)| (id.clone(), Arc::clone(slot)))
-                .collect();
-            Ok(slots
-                .into_iter()
-                .filter(|(_, slot)| slot.lock().is_some())
-                .filter_map(|(network, _)| {
-                    let view = inner.view(&network)?;
-                    Some((network, view.network.clone()))
-                })
-                .collect())
-        })
-        .await
-        .unwrap_or_default()
+        self.inner
+            .blocking(|inner| {
+                let built = inner
+                    .all_networks()
+                    .into_iter()
+                    .filter(|(_, slot)| slot.lock().is_some())
+                    .map(|(network, _)| network);
+                // Of these only their containers have anything.
+                let macvlans: Vec<_> = inner
+                    .views
+                    .lock()
+                    .iter()
+                    .filter(|(_, view)| view.network.kind() == Driver::Macvlan)
+                    .map(|(id, _)| id.clone())
+                    .collect();
+                Ok(built
+                    .chain(macvlans)
+                    .filter_map(|network| {
+                        let view = inner.view(&network)?;
+                        Some((network, view.network.clone()))
+                    })
+                    .collect())
+            })
+            .await
+            .unwrap_or_default()
     }
 
     fn gateway_subnet(&self) -> Option<String> {
@@ -382,13 +390,33 @@ impl Dataplane for KernelDataplane {
     }
 
     fn own_subnets(&self) -> Vec<String> {
-        let views = self.inner.views.lock();
-        let ingress = views.values().filter(|view| is_ingress(view));
-        let subnets = ingress.flat_map(|view| &view.network.subnets);
-        let subnets = subnets.filter_map(|subnet| Some(subnet.pool.as_ref()?.subnet.clone()));
-        let bridges = self.inner.gateway.lock().subnets();
-        let bridges = bridges.iter().map(ToString::to_string);
-        subnets.chain(bridges).collect()
+        let mut own = self.inner.gateway.lock().subnets();
+        own.extend([GATEWAY_IPV6, INGRESS_IPV6].map(ipnet::IpNet::V6));
+        for view in self.inner.views.lock().values() {
+            let is_routed = view.network.is(NetworkSpec::is_routed);
+            own.extend(
+                view.network
+                    .cidrs()
+                    .filter(|subnet| is_ingress(view) || (is_routed && subnet.addr().is_ipv6())),
+            );
+        }
+        own.iter().map(ToString::to_string).collect()
+    }
+
+    fn tunnel_key(&self) -> watch::Receiver<Bytes> {
+        self.tunnel_key.clone()
+    }
+
+    fn faults(&self) -> Vec<Hop> {
+        self.inner.findings.lock().faults()
+    }
+
+    async fn check(&self, trials: Vec<Trial>) -> Result<CheckNodeResponse, NetworkError> {
+        check::now(&self.inner, trials).await
+    }
+
+    async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
+        self.inner.blocking(check::denials).await
     }
 
     fn problems(&self) -> watch::Receiver<Vec<String>> {
@@ -415,15 +443,15 @@ impl KernelDataplane {
         reconcile: impl FnOnce(&Inner) -> Result<(), NetworkError> + Send + 'static,
     ) -> Result<(), NetworkError> {
         let (adopted, mut result) = self
+            .inner
             .blocking(move |inner| {
                 let result = reconcile(inner);
                 // A failure is told, and tried again by the keeper.
                 if let Err(error) = inner.mend() {
                     tracing::warn!(%error, "mending this host's network");
                 }
-                let slots: Vec<_> = inner.sandboxes.lock().values().cloned().collect();
                 let mut adopted = Vec::new();
-                for slot in slots {
+                for slot in inner.all_sandboxes() {
                     if let Some(live) = slot.lock().as_ref()
                         && is_persons(&live.plan.spec.owner) == persons
                     {
@@ -450,23 +478,6 @@ impl KernelDataplane {
             }
         }
         Ok(())
-    }
-
-    /// The newest table of the ingress network: what the node's ports lead to, and what of its tasks may be reached.
-    async fn set_ingress(&self, view: Arc<NetworkView>) -> Result<(), NetworkError> {
-        self.blocking(move |inner| {
-            let network = NetworkId::from(&view.network.id);
-            inner.sync_ingress(&network)?;
-            let slots: Vec<_> = inner.sandboxes.lock().values().cloned().collect();
-            for slot in slots {
-                if let Some(live) = slot.lock().as_mut() {
-                    inner.open_ports(live)?;
-                }
-            }
-            inner.look.notify_one();
-            Ok(())
-        })
-        .await
     }
 
     /// Forgets a sandbox's slot, unless someone has begun to make it again.
@@ -551,15 +562,4 @@ fn new_sandbox(inner: &Inner, plan: SandboxPlan) -> Result<LiveSandbox, NetworkE
     let path = inner.sandbox_path(&plan.spec.owner);
     let step = format!("create the namespace of {}", plan.spec.owner.in_words());
     LiveSandbox::open_or_create(&path, plan).map_err(failed_to(step))
-}
-
-/// Addresses that were in the old table and are in no row of the new one.
-fn gone_addresses(old: &NetworkView, new: &NetworkView) -> Vec<IpAddr> {
-    let addrs = |view: &NetworkView| -> BTreeSet<IpAddr> {
-        view.endpoints
-            .values()
-            .filter_map(|endpoint| endpoint_addr(endpoint))
-            .collect()
-    };
-    addrs(old).difference(&addrs(new)).copied().collect()
 }

@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::NetworkView;
 use super::host::family::{Family, octets};
-use super::host::nft::{Batch, Hook, Value};
+use super::host::nft::{Batch, Hook, Nft, TABLE, Value};
 use crate::owner::Owner;
 
 /// Where the containers ask for names.
@@ -43,20 +44,18 @@ pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>)
     for view in views {
         let mut by_service: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
         for endpoint in view.endpoints.values() {
-            if endpoint.ready
-                && !endpoint.draining
-                && let Some(addr) = super::overlay::endpoint_addr(endpoint)
-            {
+            if endpoint.ready && !endpoint.draining {
                 by_service
                     .entry(endpoint.service_id.as_str())
                     .or_default()
-                    .push(addr);
+                    .extend(endpoint.addrs());
             }
         }
         for service in view.services.values() {
-            if let Ok(vip) = service.vip.parse::<IpAddr>() {
+            for vip in service.vips() {
                 let mut backends = by_service
-                    .remove(service.service_id.as_str())
+                    .get(service.service_id.as_str())
+                    .cloned()
                     .unwrap_or_default();
                 backends.retain(|addr| Family::of(*addr) == Family::of(vip));
                 backends.sort_by_cached_key(|addr| {
@@ -178,6 +177,21 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
     batch
 }
 
+/// Whether the kernel still has what [`install`] and [`update`] have written, as far as counting tells.
+pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<bool> {
+    let served = balance
+        .iter()
+        .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
+        .count();
+    let fixed = if family == Family::of(NAMES_ADDR) {
+        5
+    } else {
+        3
+    };
+    Ok(nft.elements(family, VIPS)?.len() == served
+        && nft.rules(family.number(), TABLE)?.len() == served + fixed)
+}
+
 /// The difference only. `old` must be what [`install`] or `update` left.
 #[must_use]
 pub fn update(family: Family, old: &Balance, new: &Balance) -> Batch {
@@ -222,14 +236,18 @@ mod tests {
 
     use super::*;
 
+    fn addrs(subnet: u8) -> impl Strategy<Value = IpAddr> {
+        (0u8..4, any::<bool>()).prop_map(move |(n, ipv6)| match ipv6 {
+            true => IpAddr::from([0xfd00, subnet.into(), 0, 0, 0, 0, 0, n.into()]),
+            false => IpAddr::from([10, 0, subnet, n]),
+        })
+    }
+
     fn balances() -> impl Strategy<Value = Balance> {
         proptest::collection::btree_map(
-            (0u8..6).prop_map(|n| IpAddr::from([10, 0, 1, n])),
-            proptest::collection::btree_set(
-                (0u8..6).prop_map(|n| IpAddr::from([10, 0, 2, n])),
-                0..4,
-            )
-            .prop_map(|set| set.into_iter().collect()),
+            addrs(1),
+            proptest::collection::btree_set(addrs(2), 0..4)
+                .prop_map(|set| set.into_iter().collect()),
             0..5,
         )
     }
@@ -246,7 +264,7 @@ mod tests {
             }
             prop_assert_eq!(&now, &new);
             prop_assert!(changes(&new, &new).is_empty());
-            prop_assert!(update(Family::V4, &new, &new).is_empty());
+            prop_assert!(Family::BOTH.iter().all(|family| update(*family, &new, &new).is_empty()));
             for (vip, backend) in withdrawn(&old, &new) {
                 prop_assert!(old[&vip].contains(&backend));
                 prop_assert!(!new.get(&vip).is_some_and(|backends| backends.contains(&backend)));

@@ -7,6 +7,7 @@
 //! step fails, and treats "already there" and "already gone" as success.
 
 pub mod bridges;
+mod check;
 pub mod config;
 mod describe;
 mod drain;
@@ -18,32 +19,61 @@ mod gateway;
 pub mod host;
 mod ingress;
 mod inner;
+mod ipv6;
 mod keeper;
 pub mod kernel;
 mod lb;
+mod links;
+mod mesh;
 pub mod names;
 mod overlay;
 pub use overlay::mac_of;
+mod policy;
 mod port;
 mod publish;
 mod reconcile;
+pub(crate) mod requests;
 mod rules;
 mod sandbox;
+mod shortcut;
+mod tables;
+mod tunnel;
 mod upkeep;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use names::resolvconf::ResolvConf;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
-use swarm_proto::v1::{BridgeNetwork, EndpointEntry, Network, PortConfig, ServiceEntry};
-use swarm_proto::{NetworkId, ServiceId, TaskId};
+use swarm_proto::v1::{
+    BridgeNetwork, CheckNodeResponse, Denial, EndpointEntry, Hop, Network, PortConfig,
+    ServiceEntry, Trial,
+};
+use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
 use tokio::sync::watch;
 
 use crate::owner::Owner;
+
+/// Runs the helper that this process was started as, `names` or `tunnel`; `None` if it is neither.
+#[must_use]
+pub fn reexec() -> Option<ExitCode> {
+    let mut args = std::env::args_os().skip(1);
+    let ended = match args.next()?.to_str()? {
+        "names" => names::names_main(args),
+        "tunnel" => tunnel::helper::main().map_err(|error| format!("tunnel: {error}")),
+        _ => return None,
+    };
+    Some(
+        ended
+            .inspect_err(|error| eprintln!("swarmd {error}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
+    )
+}
 
 /// Names the step of ours at which the kernel refused.
 fn failed_to<E: std::fmt::Display>(step: impl Into<String>) -> impl FnOnce(E) -> NetworkError {
@@ -63,6 +93,23 @@ pub struct NetworkView {
     pub endpoints: imbl::OrdMap<TaskId, Arc<EndpointEntry>>,
     /// The services with an endpoint on it.
     pub services: imbl::OrdMap<ServiceId, Arc<ServiceEntry>>,
+}
+
+impl NetworkView {
+    /// The endpoint that has this address.
+    fn holder(&self, addr: IpAddr) -> Option<&EndpointEntry> {
+        let mut rows = self.endpoints.values().map(AsRef::as_ref);
+        rows.find(|row| row.addrs().any(|own| own == addr))
+    }
+
+    /// "web.1", or the name of a person's container.
+    fn short_name(&self, row: &EndpointEntry) -> String {
+        match self.services.get(row.service_id.as_str()) {
+            Some(service) if row.slot > 0 => format!("{}.{}", service.name, row.slot),
+            Some(service) => service.name.clone(),
+            None => row.aliases.first().unwrap_or(&row.task_id).clone(),
+        }
+    }
 }
 
 /// One sandbox.
@@ -95,6 +142,8 @@ pub struct SandboxAttachment {
     pub network_id: NetworkId,
     /// Its address on it, with prefix length. On a bridge, where the prefix may be left out, empty = any free one.
     pub addr: String,
+    /// Its IPv6 address beside an IPv4 one, with prefix length; empty = none.
+    pub addr6: String,
     /// On a bridge: its Ethernet address, "02:42:ac:11:00:02"; empty = made of the address.
     pub mac: String,
     /// On a bridge: names by which others on it find this container, besides its own. (Managers tell those of overlays.)
@@ -111,6 +160,7 @@ impl SandboxAttachment {
         Self {
             network_id,
             addr: addr.into(),
+            addr6: String::new(),
             mac: String::new(),
             aliases: Vec::new(),
             links: Vec::new(),
@@ -215,8 +265,13 @@ pub trait Dataplane: Send + Sync + 'static {
     /// Removes it. Already gone is success; refused while a sandbox is on it.
     async fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError>;
 
-    /// The address that VXLAN packets leave from, and the port; before the first `ensure_sandbox`.
-    async fn set_underlay(&self, addr: IpAddr, port: u16) -> Result<(), NetworkError>;
+    /// Who this node is, the address that VXLAN packets leave from, and the port; before the first `ensure_sandbox`.
+    async fn set_underlay(
+        &self,
+        node: &NodeId,
+        addr: IpAddr,
+        port: u16,
+    ) -> Result<(), NetworkError>;
 
     /// The newest tables of a network. Returns when every namespace concerned has them, and says for how long clients may
     /// still use addresses that names no longer give.
@@ -253,4 +308,24 @@ pub trait Dataplane: Send + Sync + 'static {
     /// What on this host stands in the way of containers' traffic and only people can change, now and later:
     /// one sentence each, for the node's status.
     fn problems(&self) -> watch::Receiver<Vec<String>>;
+
+    /// The node's newest public WireGuard key, now and later; empty if it has none.
+    fn tunnel_key(&self) -> watch::Receiver<Bytes> {
+        watch::channel(Bytes::new()).1
+    }
+
+    /// What the checks in the background have found: broken now, or mended of late.
+    fn faults(&self) -> Vec<Hop> {
+        Vec::new()
+    }
+
+    /// Checks everything now, and tries these connections. Takes some seconds if something is broken.
+    async fn check(&self, _trials: Vec<Trial>) -> Result<CheckNodeResponse, NetworkError> {
+        Ok(CheckNodeResponse::default())
+    }
+
+    /// What policies have kept from the containers of this node.
+    async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
+        Ok(Vec::new())
+    }
 }

@@ -7,18 +7,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
 use ipnet::IpNet;
+use sha2::{Digest as _, Sha256};
 use swarm_proto::NetworkId;
-use swarm_proto::v1::EndpointEntry;
+use swarm_proto::network::{Driver, IPV6_MTU_MIN};
+use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec};
 
-use super::host::family::{Family, octets};
+use super::host::family::Family;
 use super::host::netlink;
 use super::host::netns::{self, Netns};
 use super::host::route::{Link, Mac, Route, VethEnd, Vxlan};
+use super::shortcut::Shortcut;
 use super::{NetworkError, NetworkView};
 use crate::owner::Owner;
 
@@ -27,18 +30,38 @@ const BRIDGE: &str = "br0";
 pub const SANDBOX_LINKS: u32 = 42;
 /// What VXLAN adds to a packet, without the header of IP.
 const OVERHEAD: u32 = 30;
+/// What WireGuard adds, with the header of IPv6: a peer may be reached over either family.
+const WIREGUARD_OVERHEAD: u32 = 80;
 
-/// `02:42:` and the four bytes of the address; for IPv6 `02:43:` and its last four.
+/// `02:42:` and the four bytes of the address. For IPv6 `06:` and its last five, mixed with a digest of the others, since
+/// the subnets of a network count alike.
 #[must_use]
 pub fn mac_of(addr: IpAddr) -> Mac {
-    let second = if addr.is_ipv4() { 0x42 } else { 0x43 };
-    let mut mac = [0x02, second, 0, 0, 0, 0];
-    let octets = octets(addr);
-    mac[2..].copy_from_slice(&octets[octets.len() - 4..]);
-    mac
+    match addr {
+        IpAddr::V4(addr) => {
+            let [a, b, c, d] = addr.octets();
+            [0x02, 0x42, a, b, c, d]
+        }
+        IpAddr::V6(addr) => {
+            let octets = addr.octets();
+            let subnet = Sha256::digest(&octets[..11]);
+            std::array::from_fn(|at| {
+                if at == 0 {
+                    0x06
+                } else {
+                    octets[10 + at] ^ subnet[at]
+                }
+            })
+        }
+    }
 }
 
-/// An endpoint's address without the prefix length.
+/// "02:42:0a:00:01:02"
+pub fn mac_text(mac: Mac) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// An endpoint's first address without the prefix length.
 #[must_use]
 pub fn endpoint_addr(endpoint: &EndpointEntry) -> Option<IpAddr> {
     endpoint.addr.split('/').next()?.parse().ok()
@@ -51,14 +74,47 @@ pub struct Underlay {
     pub addr: IpAddr,
     /// UDP port.
     pub port: u16,
-    /// Of the link that has the address.
+    /// Number of the link that has the address.
+    pub link: u32,
+    /// Of that link.
     pub mtu: u32,
+    /// The node's address inside tunnels.
+    pub mesh: Ipv4Addr,
 }
 
-/// Where the endpoints on other nodes are: (VNI, address) → tunnel address. The Ethernet
-/// address follows from the address, so this is both the neighbours and the forwarding table.
+impl Underlay {
+    /// What encrypted networks stand on.
+    #[must_use]
+    pub fn in_tunnel(self) -> Self {
+        Self {
+            addr: self.mesh.into(),
+            mtu: self.mtu.saturating_sub(WIREGUARD_OVERHEAD),
+            ..self
+        }
+    }
+
+    /// What this network stands on.
+    #[must_use]
+    pub fn of(self, network: &Network) -> Self {
+        if network.is(NetworkSpec::is_encrypted) {
+            self.in_tunnel()
+        } else {
+            self
+        }
+    }
+
+    /// The largest packet of a container that fits through it.
+    #[must_use]
+    pub fn room(self) -> u32 {
+        self.mtu
+            .saturating_sub(OVERHEAD + Family::of(self.addr).header())
+    }
+}
+
+/// Where the endpoints on other nodes are: (VNI, address) → node and Ethernet address. This is both the neighbours and the
+/// forwarding table. An endpoint's Ethernet address follows from its first address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forwarding(BTreeMap<(u32, IpAddr), IpAddr>);
+pub struct Forwarding(BTreeMap<(u32, IpAddr), (IpAddr, Mac)>);
 
 /// One step from one forwarding to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +127,8 @@ pub enum Step {
         addr: IpAddr,
         /// The node.
         vtep: IpAddr,
+        /// Of the endpoint.
+        mac: Mac,
     },
     /// The endpoint is gone, or has moved to this node.
     Remove {
@@ -87,7 +145,7 @@ impl Forwarding {
     /// the other changes nothing. An address that any live row places here is never sent elsewhere.
     #[must_use]
     pub fn plan<'a>(endpoints: impl IntoIterator<Item = &'a EndpointEntry>, here: IpAddr) -> Self {
-        let mut best: BTreeMap<(u32, IpAddr), ((bool, bool), IpAddr)> = BTreeMap::new();
+        let mut best = BTreeMap::new();
         for endpoint in endpoints {
             let (Some(addr), Ok(vtep)) = (endpoint_addr(endpoint), endpoint.vtep.parse()) else {
                 continue;
@@ -97,17 +155,27 @@ impl Forwarding {
                 continue;
             }
             let rank = (!endpoint.draining, endpoint.ready);
-            let row = best.entry((endpoint.vni, addr)).or_insert((rank, vtep));
-            if rank > row.0 {
-                *row = (rank, vtep);
+            let found = (rank, (vtep, mac_of(addr)));
+            for addr in endpoint.addrs() {
+                let row = best.entry((endpoint.vni, addr)).or_insert(found);
+                if rank > row.0 {
+                    *row = found;
+                }
             }
         }
         Self(
             best.into_iter()
-                .filter(|(_, (_, vtep))| *vtep != here)
-                .map(|(place, (_, vtep))| (place, vtep))
+                .filter(|(_, (_, (vtep, _)))| *vtep != here)
+                .map(|(place, (_, way))| (place, way))
                 .collect(),
         )
+    }
+
+    /// Without IPv6. Rows of the ingress network have such addresses, and nobody there asks for neighbours.
+    #[must_use]
+    pub fn of_ipv4(mut self) -> Self {
+        self.0.retain(|(_, addr), _| addr.is_ipv4());
+        self
     }
 
     /// The steps from this to `new`: removals first.
@@ -122,14 +190,24 @@ impl Forwarding {
             .0
             .iter()
             .filter(|(place, vtep)| self.0.get(place) != Some(vtep))
-            .map(|(&(vni, addr), &vtep)| Step::Set { vni, addr, vtep });
+            .map(|(&(vni, addr), &(vtep, mac))| Step::Set {
+                vni,
+                addr,
+                vtep,
+                mac,
+            });
         removed.chain(set).collect()
     }
 
     fn take(&mut self, step: Step) {
         match step {
-            Step::Set { vni, addr, vtep } => {
-                self.0.insert((vni, addr), vtep);
+            Step::Set {
+                vni,
+                addr,
+                vtep,
+                mac,
+            } => {
+                self.0.insert((vni, addr), (vtep, mac));
             }
             Step::Remove { vni, addr } => {
                 self.0.remove(&(vni, addr));
@@ -138,22 +216,15 @@ impl Forwarding {
     }
 }
 
-/// A VXLAN device and the subnet it serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Segment {
-    /// Network number.
-    pub vni: u32,
-    /// The subnet.
-    pub subnet: IpNet,
-}
-
 /// What must be built for a network, checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
     /// The network.
     pub id: NetworkId,
     /// One VXLAN device each.
-    pub segments: Vec<Segment>,
+    pub vnis: Vec<u32>,
+    /// Its endpoints have IPv6 addresses.
+    pub ipv6: bool,
     /// Of bridge, VXLAN devices and endpoints.
     pub mtu: u32,
 }
@@ -172,23 +243,29 @@ impl Shape {
             if state.vni == 0 || state.vni >= 1 << 24 {
                 return Err(wrong(format!("{} is no VXLAN network number", state.vni)));
             }
-            segments.push(Segment {
-                vni: state.vni,
-                subnet: subnet.trunc(),
-            });
+            segments.push((state.vni, subnet.addr().is_ipv6()));
         }
         if segments.is_empty() {
             return Err(wrong("it has no subnet".to_owned()));
         }
-        let overhead = OVERHEAD + Family::of(underlay.addr).header();
-        let room = underlay.mtu.saturating_sub(overhead);
-        let mtu = if network.mtu == 0 { room } else { network.mtu };
+        let ipv6 = segments.iter().any(|(_, ipv6)| *ipv6);
+        // Both addresses of an endpoint go by the device of its first one.
+        let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
+        segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
+        let mtu = match (network.mtu, network.kind()) {
+            // Where IPv6's least does not fit, the outer packets go in fragments.
+            (0, Driver::Overlay) if ipv6 => underlay.of(network).room().max(IPV6_MTU_MIN),
+            (0, Driver::Overlay) => underlay.of(network).room(),
+            (0, _) => underlay.mtu,
+            (mtu, _) => mtu,
+        };
         if !(68..=65535).contains(&mtu) {
             return Err(wrong(format!("{mtu} bytes is no usable packet size")));
         }
         Ok(Self {
             id: network.id.clone().into(),
-            segments,
+            vnis: segments.into_iter().map(|(vni, _)| vni).collect(),
+            ipv6,
             mtu,
         })
     }
@@ -218,8 +295,13 @@ pub struct Overlay {
     /// VNI → link, and what it was made with.
     devices: BTreeMap<u32, (u32, Vxlan)>,
     forwarding: Forwarding,
-    /// Whose sandboxes are attached to it.
-    pub users: BTreeSet<Owner>,
+    shortcut: Shortcut,
+    /// Ports that have a program of this process, by name: their number, and whether it checks senders.
+    wired: BTreeMap<String, (u32, bool)>,
+    /// Senders are to be checked.
+    guarded: bool,
+    /// Whose sandboxes are attached to it, and their addresses.
+    pub users: BTreeMap<Owner, Vec<IpAddr>>,
 }
 
 impl Overlay {
@@ -248,27 +330,107 @@ impl Overlay {
     }
 
     fn adopt(netns: Netns) -> io::Result<Self> {
-        let links = netns.route.links()?;
+        let mut overlay = Self {
+            bridge: 0,
+            mtu: 0,
+            devices: BTreeMap::new(),
+            forwarding: Forwarding::default(),
+            shortcut: Shortcut::new(),
+            wired: BTreeMap::new(),
+            guarded: false,
+            users: BTreeMap::new(),
+            netns,
+        };
+        overlay.read_back()?;
+        for (mac, port) in overlay.netns.route.stations()? {
+            let near = overlay.devices.values().all(|(link, _)| *link != port);
+            overlay.shortcut.set(mac, port, near);
+        }
+        Ok(overlay)
+    }
+
+    /// Goes by the kernel from now on, and puts links that are down or off the bridge back. Returns what somebody else has
+    /// changed, as "the link … was removed". [`Overlay::ensure_devices`] and [`Overlay::forward`] put the rest back.
+    pub fn read_back(&mut self) -> io::Result<Vec<String>> {
+        let route = &self.netns.route;
+        let mut changed = Vec::new();
+        route.add_bridge(BRIDGE, self.mtu.max(IPV6_MTU_MIN), None)?;
+        let links = route.links()?;
         let bridge = links
             .iter()
             .find(|link| link.name == BRIDGE)
             .ok_or(io::ErrorKind::NotFound)?;
-        let devices: BTreeMap<_, _> = links
+        (self.bridge, self.mtu) = (bridge.index, bridge.mtu);
+        if !bridge.up {
+            route.set_up(bridge.index)?;
+            changed.push("its bridge was down".to_owned());
+        }
+        let ports = links
             .iter()
-            .filter_map(|link| link.vxlan.map(|vxlan| (vxlan.vni, (link.index, vxlan))))
-            .collect();
-        let forwarding = observe(&netns.route, &devices)?;
-        Ok(Self {
-            bridge: bridge.index,
-            mtu: bridge.mtu,
-            devices,
-            forwarding,
-            users: BTreeSet::new(),
-            netns,
-        })
+            .filter(|link| ["veth", "vxlan"].contains(&link.kind.as_str()));
+        for link in ports.filter(|link| !link.up || link.master != Some(bridge.index)) {
+            route.enslave(link.index, bridge.index)?;
+            route.stop_learning(link.index)?;
+            changed.push(format!(
+                "the link {} was down, or off its bridge",
+                link.name
+            ));
+        }
+        let devices = links
+            .iter()
+            .filter_map(|link| link.vxlan.map(|vxlan| (vxlan.vni, (link.index, vxlan))));
+        let before = std::mem::replace(&mut self.devices, devices.collect());
+        let gone = before.keys().filter(|vni| !self.devices.contains_key(vni));
+        changed.extend(gone.map(|vni| format!("the link {} was removed", vxlan_name(*vni))));
+        let before = std::mem::replace(&mut self.forwarding, observe(route, &self.devices)?);
+        changed.extend(
+            self.forwarding
+                .changes(&before)
+                .into_iter()
+                .map(|step| match step {
+                    Step::Set { addr, .. } => {
+                        format!("the forwarding entry (FDB) of {addr} was missing or wrong")
+                    }
+                    Step::Remove { addr, .. } => format!(
+                        "there was a forwarding entry (FDB) of {addr}, which is on no other node"
+                    ),
+                }),
+        );
+        Ok(changed)
     }
 
-    /// Makes the VXLAN devices what the shape and underlay say.
+    /// Gives each port its program. `guarded`: nobody may send under another's address.
+    pub fn wire(&mut self, guarded: bool) -> io::Result<()> {
+        self.guarded = guarded;
+        let devices = self.devices.keys().map(|vni| (vxlan_name(*vni), None));
+        let users = self
+            .users
+            .iter()
+            .map(|(owner, addrs)| (port_name(owner), Some(addrs.as_slice())));
+        for (name, addrs) in devices.chain(users) {
+            if self
+                .wired
+                .get(&name)
+                .is_some_and(|(_, checks)| *checks == guarded)
+            {
+                continue;
+            }
+            // Its sandbox may be going just now.
+            let Some(link) = self.netns.route.link(&name)? else {
+                continue;
+            };
+            self.shortcut.attach(
+                &self.netns.route,
+                link.index,
+                addrs.is_some(),
+                addrs.filter(|_| guarded),
+            )?;
+            self.wired.insert(name, (link.index, guarded));
+        }
+        Ok(())
+    }
+
+    /// Makes the VXLAN devices what the shape and underlay say. Their packets leave from the namespace of `host`.
     pub fn ensure_devices(
         &mut self,
         host: &Route,
@@ -276,15 +438,15 @@ impl Overlay {
         underlay: Underlay,
     ) -> io::Result<()> {
         let wanted: BTreeMap<u32, Vxlan> = shape
-            .segments
+            .vnis
             .iter()
-            .map(|segment| {
+            .map(|&vni| {
                 let vxlan = Vxlan {
-                    vni: segment.vni,
+                    vni,
                     local: underlay.addr,
                     port: underlay.port,
                 };
-                (segment.vni, vxlan)
+                (vni, vxlan)
             })
             .collect();
         let stale: Vec<u32> = self
@@ -303,6 +465,7 @@ impl Overlay {
                 continue;
             }
             let name = vxlan_name(vni);
+            self.wired.remove(&name);
             host.add_vxlan(&name, vxlan, shape.mtu, self.netns.fd())
                 .map_err(|error| match netlink::code(&error) {
                     Some(libc::EEXIST) => taken(host, vxlan),
@@ -314,8 +477,7 @@ impl Overlay {
                 .route
                 .link(&name)?
                 .ok_or(io::ErrorKind::NotFound)?;
-            let mut segments = shape.segments.iter();
-            if segments.any(|s| s.vni == vni && s.subnet.addr().is_ipv6()) {
+            if shape.ipv6 {
                 // Or it could have no neighbours.
                 self.netns.allow_ipv6(&[&name])?;
             }
@@ -339,17 +501,25 @@ impl Overlay {
         for step in self.forwarding.changes(wanted) {
             let route = &self.netns.route;
             match step {
-                Step::Set { vni, addr, vtep } => {
+                Step::Set {
+                    vni,
+                    addr,
+                    vtep,
+                    mac,
+                } => {
                     if let Some((link, _)) = self.devices.get(&vni) {
-                        route.set_forwarding(*link, mac_of(addr), vtep)?;
-                        route.set_station(*link, mac_of(addr))?;
-                        route.set_neighbour(*link, addr, mac_of(addr))?;
+                        route.set_forwarding(*link, mac, vtep)?;
+                        route.set_station(*link, mac)?;
+                        route.set_neighbour(*link, addr, mac)?;
+                        self.shortcut.set(mac, *link, false);
                         self.forwarding.take(step);
                     }
                 }
                 Step::Remove { vni, addr } => {
                     if let Some((link, _)) = self.devices.get(&vni) {
                         route.remove_neighbour(*link, addr)?;
+                        // The entries of an endpoint's Ethernet address go with its first address.
+                        self.shortcut.remove(mac_of(addr), *link);
                         route.remove_station(*link, mac_of(addr))?;
                         route.remove_forwarding(*link, mac_of(addr))?;
                     }
@@ -367,16 +537,17 @@ impl Overlay {
         owner: &Owner,
         of: (&Route, BorrowedFd<'_>),
         name: &str,
-        addr: IpAddr,
+        addrs: &[IpAddr],
     ) -> io::Result<Link> {
         let (route, netns) = of;
-        self.users.insert(owner.clone());
+        self.users.insert(owner.clone(), addrs.to_vec());
         let port = port_name(owner);
-        let mac = mac_of(addr);
+        let mac = mac_of(*addrs.first().ok_or(io::ErrorKind::InvalidInput)?);
         let inside = route.link(name)?;
         let right = inside.is_some_and(|link| link.mac == Some(mac))
             && self.netns.route.link(&port)?.is_some();
         if !right {
+            self.wired.remove(&port);
             route.remove_link(name)?;
             self.netns.route.remove_link(&port)?;
             self.netns.route.add_veth(
@@ -404,30 +575,9 @@ impl Overlay {
             .ok_or(io::ErrorKind::NotFound)?;
         self.netns.route.stop_learning(near.index)?;
         self.netns.route.set_station(near.index, mac)?;
+        self.shortcut.set(mac, near.index, true);
+        self.wire(self.guarded)?;
         Ok(route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
-    }
-
-    /// Gives a sandbox its link `name` into this network, with its address and the routes to all subnets.
-    pub fn attach(
-        &mut self,
-        owner: &Owner,
-        sandbox: &Netns,
-        name: &str,
-        addr: IpNet,
-        subnets: &[IpNet],
-    ) -> io::Result<()> {
-        let link = self.plug(owner, (&sandbox.route, sandbox.fd()), name, addr.addr())?;
-        if addr.addr().is_ipv6() {
-            // What a container sends to itself takes the first.
-            sandbox.allow_ipv6(&["lo", name])?;
-        }
-        sandbox.route.add_address(link.index, addr)?;
-        sandbox.route.set_up(link.index)?;
-        let others = subnets.iter().filter(|subnet| **subnet != addr.trunc());
-        for subnet in others.filter(|s| s.addr().is_ipv4() == addr.addr().is_ipv4()) {
-            sandbox.route.set_route(link.index, *subnet, None)?;
-        }
-        Ok(())
     }
 
     /// Largest packet.
@@ -442,13 +592,17 @@ impl Overlay {
 
     /// Removes a sandbox's link. Already gone is success.
     pub fn detach(&mut self, owner: &Owner) -> io::Result<()> {
-        self.users.remove(owner);
+        let addrs = self.users.remove(owner).unwrap_or_default();
+        if let (Some(addr), Some((port, _))) = (addrs.first(), self.wired.remove(&port_name(owner)))
+        {
+            self.shortcut.remove(mac_of(*addr), port);
+        }
         self.netns.route.remove_link(&port_name(owner))
     }
 
     /// Removes links of sandboxes that are not attached.
     pub fn remove_strangers(&mut self) -> io::Result<()> {
-        let known: BTreeSet<String> = self.users.iter().map(port_name).collect();
+        let known: BTreeSet<String> = self.users.keys().map(port_name).collect();
         for link in self.netns.route.links()? {
             if link.name.starts_with('p') && !known.contains(&link.name) {
                 self.netns.route.remove_link(&link.name)?;
@@ -483,22 +637,21 @@ fn taken(host: &Route, wanted: Vxlan) -> io::Error {
 
 /// A bridge namespace speaks no IP of its own, and its frames are nobody else's business.
 fn quiet() {
+    netns::forbid_ipv6();
     for (path, value) in [
-        ("ipv6/conf/all/disable_ipv6", "1"),
-        ("ipv6/conf/default/disable_ipv6", "1"),
         // Frames between containers must not be taken for routed packets where br_netfilter is loaded.
         ("bridge/bridge-nf-call-iptables", "0"),
         ("bridge/bridge-nf-call-ip6tables", "0"),
         ("bridge/bridge-nf-call-arptables", "0"),
     ] {
-        // Absent where the kernel has no IPv6 or no br_netfilter: then there is nothing to turn off.
+        // Absent where the kernel has no br_netfilter: then there is nothing to turn off.
         if let Err(error) = netns::sysctl(path, value) {
             tracing::debug!(path, %error, "setting not available");
         }
     }
 }
 
-/// What forwarding the kernel holds. An entry with only one of its two halves is left out, and so written again.
+/// What forwarding the kernel holds. An entry of which a part is missing is left out, and so written again.
 fn observe(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<Forwarding> {
     let vni_of: BTreeMap<u32, u32> = devices
         .iter()
@@ -519,14 +672,15 @@ fn observe(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<F
             route.remove_forwarding(*link, *mac)?;
         }
     }
+    let stations = BTreeSet::from_iter(route.stations()?);
     let mut found = Forwarding::default();
     for (link, addr, mac) in neighbours {
         let Some(vni) = vni_of.get(&link) else {
             continue;
         };
         match tunnels.get(&(link, mac)) {
-            Some(vtep) if mac == mac_of(addr) => {
-                found.0.insert((*vni, addr), *vtep);
+            Some(vtep) if stations.contains(&(mac, link)) => {
+                found.0.insert((*vni, addr), (*vtep, mac));
             }
             _ => route.remove_neighbour(link, addr)?,
         }
@@ -557,8 +711,19 @@ mod tests {
 
     fn rows() -> impl Strategy<Value = Vec<EndpointEntry>> {
         proptest::collection::vec(
-            (0u8..8, 1u8..4, any::<bool>(), any::<bool>())
-                .prop_map(|(addr, vtep, ready, draining)| endpoint(addr, vtep, ready, draining)),
+            (0u8..8, 0u8..8, 0..3, 1u8..4, any::<[bool; 2]>()).prop_map(
+                |(addr, addr6, families, vtep, [ready, draining])| {
+                    let (row, addr6) = (
+                        endpoint(addr, vtep, ready, draining),
+                        format!("fd00::{addr6}/64"),
+                    );
+                    match families {
+                        0 => row,
+                        1 => EndpointEntry { addr6, ..row },
+                        _ => EndpointEntry { addr: addr6, ..row },
+                    }
+                },
+            ),
             0..12,
         )
     }
@@ -578,7 +743,7 @@ mod tests {
         #[test]
         fn nothing_is_sent_to_this_node_itself(rows in rows()) {
             let plan = Forwarding::plan(&rows, here());
-            prop_assert!(plan.0.values().all(|vtep| *vtep != here()));
+            prop_assert!(plan.0.values().all(|(vtep, _)| *vtep != here()));
         }
     }
 
@@ -594,7 +759,8 @@ mod tests {
     fn the_mac_is_made_of_the_address() {
         let mac = |addr: &str| mac_of(addr.parse().unwrap());
         assert_eq!(mac("10.0.1.255"), [0x02, 0x42, 10, 0, 1, 255]);
-        assert_eq!(mac("fd00::1:203"), [0x02, 0x43, 0, 1, 2, 3]);
+        assert_ne!(mac("fd00::2"), mac("fd01::2"));
+        assert_ne!(mac("fd00::2"), mac("fd00::3"));
     }
 
     #[test]

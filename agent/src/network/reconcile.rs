@@ -49,6 +49,7 @@ impl Inner {
         let (mut adopted, opened) = self.open_sandboxes(plans);
         result = result.and(opened);
         result = result.and(self.adopt_networks(&adopted, true));
+        self.meshes.lock().reconciled = true;
         {
             let host = self.host.lock();
             let mut gateway = self.gateway.lock();
@@ -56,7 +57,14 @@ impl Inner {
             result = result.and(gateway.adopt(&host, &left));
         }
         self.keep(&mut adopted);
-        result.and(self.remove_leftover_files(|name| !name.starts_with(PERSONS)))
+        result
+            .and(self.remove_leftover_files(|name| !name.starts_with(PERSONS)))
+            .and(
+                self.meshes
+                    .lock()
+                    .tidy()
+                    .map_err(failed_to("remove the ways to other nodes")),
+            )
     }
 
     /// Makes persons' bridges what they should be, adopts the sandboxes of their containers that are listed, and removes
@@ -104,20 +112,27 @@ impl Inner {
 
     /// Networks that an adopted sandbox is on, with what is in them. `all`: every sandbox on them is known now.
     fn adopt_networks(&self, adopted: &[LiveSandbox], all: bool) -> Result<(), NetworkError> {
-        let mut wanted: BTreeMap<NetworkId, BTreeSet<Owner>> = BTreeMap::new();
+        let mut wanted: BTreeMap<NetworkId, BTreeMap<Owner, Vec<IpAddr>>> = BTreeMap::new();
         if all {
             // A person's container may be on it, and tasks that are no more.
             let known = self.networks.lock().keys().cloned().collect::<Vec<_>>();
-            wanted.extend(known.into_iter().map(|network| (network, BTreeSet::new())));
+            wanted.extend(known.into_iter().map(|network| (network, BTreeMap::new())));
         }
         if let Some(network) = self.place.lock().network() {
             let users = wanted.entry(network.clone()).or_default();
-            users.insert(Owner::Node);
+            users.insert(Owner::Node, Vec::new());
         }
         for live in adopted {
             for (network, _) in live.plan.attachments.iter().chain(&live.plan.ingress) {
                 let users = wanted.entry(network.clone()).or_default();
-                users.insert(live.plan.spec.owner.clone());
+                users.insert(
+                    live.plan.spec.owner.clone(),
+                    live.plan
+                        .addrs(network)
+                        .iter()
+                        .map(|addr| addr.addr())
+                        .collect(),
+                );
             }
         }
         let mut result = Ok(());
@@ -126,7 +141,13 @@ impl Inner {
             let mut slot = slot.lock();
             if slot.is_none() {
                 match Overlay::open(&self.network_path(&network)) {
-                    Ok(found) => *slot = found,
+                    Ok(found) => {
+                        self.meshes
+                            .lock()
+                            .adopted
+                            .extend(found.is_some().then(|| network.clone()));
+                        *slot = found;
+                    }
                     Err(error) => {
                         result =
                             result.and(Err(failed_to(format!("open network {network}"))(error)));
@@ -153,6 +174,10 @@ impl Inner {
                 let lease = gateway.lease(&gateway_id(), &owner);
                 live.gateway_addr = lease.map(|lease| lease.addr.into());
                 live.bound = gateway.bound(&owner);
+            }
+            let ipv6 = self.ipv6_of(&live.plan);
+            if live.gateway_addr.is_some() && !ipv6.is_empty() {
+                self.ipv6.lock().users.insert(owner.clone(), ipv6);
             }
             *self.sandbox_slot(&owner).lock() = Some(live);
         }
@@ -250,19 +275,11 @@ fn left(live: &LiveSandbox) -> Left<'_> {
     }
 }
 
-/// The links go first: someone may hold the namespace open.
 fn remove_leftover(path: &Path) -> Result<(), NetworkError> {
     let step = || format!("remove leftover {}", path.display());
     if let Some(found) = Netns::open(path).map_err(failed_to(step()))? {
-        for link in found.route.links().map_err(failed_to(step()))? {
-            if link.name != "lo" {
-                found
-                    .route
-                    .remove_link(&link.name)
-                    .map_err(failed_to(step()))?;
-            }
-        }
         let _ = found.nft.clear();
+        found.destroy().map_err(failed_to(step()))?;
     }
     netns::remove(path).map_err(failed_to(step()))
 }

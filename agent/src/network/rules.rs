@@ -6,8 +6,9 @@ use ipnet::IpNet;
 
 use super::bridges::{BridgePlan, FAMILY};
 use super::gateway::Gateway;
+use super::host::family::Family;
 use super::host::nft::{
-    Batch, Hook, TYPE_ADDR_PROTO_PORT, TYPE_LINK, TYPE_PROTO_PORT, address_and_port,
+    Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
 };
 use super::host::settings::OPENED;
 use super::ingress::LINK as INGRESS;
@@ -16,46 +17,20 @@ use super::port::{Binding, PORTS, PORTS_AT};
 impl Gateway {
     /// All packet rules of ours on the host, in place of what is there.
     pub(super) fn rules(&self) -> Batch {
-        let hook = |kind, hook, priority| {
-            Some(Hook {
-                kind,
-                hook,
-                priority,
-            })
-        };
-        let mut batch = Batch::new(FAMILY);
-        batch.replace_table();
-        let value = Some(address_and_port(FAMILY));
-        batch.add_set(PORTS, (TYPE_PROTO_PORT, 8), value);
-        batch.add_set(PORTS_AT, (TYPE_ADDR_PROTO_PORT, 12), value);
+        let mut batch = table(FAMILY);
         let bindings = self.bindings.values().flatten().map(Binding::element);
         for (map, element) in bindings.chain(self.unclaimed.iter().cloned()) {
             batch.add_elements(map, &[element]);
         }
         batch.add_set(OPENED, (TYPE_LINK, 16), None);
         batch.add_elements(OPENED, &self.settings.opened());
-        batch.add_chain("guard", hook("filter", 0, -300));
-        for (chain, number) in [("publish", 0), ("publish-local", 3)] {
-            batch.add_chain(chain, hook("nat", number, -100));
-            batch.add_rule(chain, |rule| {
-                rule.is_local(true)
-                    .load_address_protocol_and_port()
-                    .look_up((PORTS_AT, None))
-                    .translate(true);
-            });
-            batch.add_rule(chain, |rule| {
-                rule.is_local(true)
-                    .load_protocol_and_port()
-                    .look_up((PORTS, None))
-                    .translate(true);
-            });
-        }
-        batch.add_chain("separate", hook("filter", 2, 0));
-        batch.add_chain("leave", hook("nat", 4, 100));
         for bridge in self.bridges.values() {
-            guard(&mut batch, &bridge.plan);
-            separate(&mut batch, &bridge.plan);
-            leave(&mut batch, &bridge.plan);
+            of_bridge(
+                &mut batch,
+                &bridge.plan,
+                bridge.plan.addr.trunc().into(),
+                self.vxlan_port,
+            );
         }
         for bridge in self.settings.bridges() {
             batch.add_rule("separate", |rule| {
@@ -77,18 +52,81 @@ impl Gateway {
     }
 }
 
-fn guard(batch: &mut Batch, bridge: &BridgePlan) {
+/// A new table with the chains and the empty maps that both families have.
+pub(super) fn table(family: Family) -> Batch {
+    let hook = |kind, hook, priority| {
+        Some(Hook {
+            kind,
+            hook,
+            priority,
+        })
+    };
+    let mut batch = Batch::new(family);
+    batch.replace_table();
+    let value = Some(address_and_port(family));
+    batch.add_set(PORTS, (TYPE_PROTO_PORT, 8), value);
+    batch.add_set(PORTS_AT, address_protocol_and_port(family), value);
+    batch.add_chain("guard", hook("filter", 0, -300));
+    for (chain, number) in [("publish", 0), ("publish-local", 3)] {
+        batch.add_chain(chain, hook("nat", number, -100));
+        batch.spare_ipv6_loopback(chain);
+        batch.add_rule(chain, |rule| {
+            rule.is_local(true)
+                .load_address_protocol_and_port()
+                .look_up((PORTS_AT, None))
+                .translate(true);
+        });
+        batch.add_rule(chain, |rule| {
+            rule.is_local(true)
+                .load_protocol_and_port()
+                .look_up((PORTS, None))
+                .translate(true);
+        });
+    }
+    batch.add_chain("separate", hook("filter", 2, 0));
+    batch.add_chain("leave", hook("nat", 4, 100));
+    batch
+}
+
+/// The rules of a bridge whose containers have addresses of `net`.
+pub(super) fn of_bridge(
+    batch: &mut Batch,
+    bridge: &BridgePlan,
+    net: IpNet,
+    vxlan_port: Option<u16>,
+) {
+    // By this port of any node a container could write frames into a plain overlay, under any address.
+    if let Some(port) = vxlan_port {
+        for chain in ["guard", "separate"] {
+            batch.add_rule(chain, |rule| {
+                rule.arrives_by(&bridge.link, true)
+                    .protocol(libc::IPPROTO_UDP as u8)
+                    .destination_port(port);
+                match chain {
+                    "guard" => rule.is_local(true).drop(),
+                    _ => rule.leaves_by(&bridge.link, false).drop(),
+                };
+            });
+        }
+    }
+    guard(batch, bridge, net);
+    separate(batch, bridge);
+    leave(batch, bridge, net);
+}
+
+fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
+    let loopback = batch.family.loopback();
     // The host's loopback is not the containers' business.
     batch.add_rule("guard", |rule| {
         rule.arrives_by(&bridge.link, true)
-            .destination_in(FAMILY.loopback())
+            .destination_in(loopback)
             .drop();
     });
     // Nobody outside has a reason to know the addresses behind the bridge, the bridge's own included.
     batch.add_rule("guard", |rule| {
         rule.arrives_by(&bridge.link, false)
             .arrives_by("lo", false)
-            .destination_in(IpNet::V4(bridge.addr.trunc()))
+            .destination_in(net)
             .drop();
     });
 }
@@ -133,9 +171,9 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
 }
 
 /// To the outside; from the host itself (also from 127.0.0.1); and from one container to another's port.
-fn leave(batch: &mut Batch, bridge: &BridgePlan) {
+fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
+    let loopback = batch.family.loopback();
     let link = bridge.link.as_str();
-    let net = IpNet::V4(bridge.addr.trunc());
     if bridge.masquerade && !bridge.internal {
         batch.add_rule("leave", |rule| {
             rule.source_in(net).leaves_by(link, false).masquerade();
@@ -146,7 +184,7 @@ fn leave(batch: &mut Batch, bridge: &BridgePlan) {
         // Docker shows a container which of its addresses the host calls from, where that can be answered.
         let rule = match bridge.is_gateway() {
             true => rule.is_local(false),
-            false => rule.source_in(FAMILY.loopback()),
+            false => rule.source_in(loopback),
         };
         rule.masquerade();
     });

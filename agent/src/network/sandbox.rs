@@ -11,10 +11,11 @@ use swarm_proto::id::docker_id;
 
 use super::host::family::Family;
 use super::host::netns::{self, Netns};
-use super::host::nft::Batch;
+use super::host::nft::{Batch, POLICY_TABLE};
 use super::host::route::Mac;
 use super::lb::{self, Balance};
 use super::overlay::short;
+use super::policy::{self, Filters};
 use super::port::PublishedPort;
 use super::{NetworkError, NetworkView, SandboxAttachment, SandboxSpec};
 use crate::owner::Owner;
@@ -63,6 +64,10 @@ impl BridgePlace {
     }
 
     fn parse(spec: &SandboxSpec, place: &SandboxAttachment) -> Result<Self, NetworkError> {
+        if !place.addr6.is_empty() {
+            let text = "bridges of a node have no IPv6: --ip6 needs a network of the cluster that was made with --ipv6";
+            return Err(NetworkError::Invalid(text.to_owned()));
+        }
         let addr = place.addr.split('/').next().unwrap_or_default();
         let addr =
             match addr {
@@ -114,8 +119,10 @@ fn parse_mac(text: &str) -> Result<Option<Mac>, NetworkError> {
 pub struct SandboxPlan {
     /// As given.
     pub spec: SandboxSpec,
-    /// Overlay networks and the address on each, in the order of the links.
+    /// Networks of the cluster and the first address on each, in the order of the links.
     pub attachments: Vec<(NetworkId, IpNet)>,
+    /// IPv6 addresses beside those of IPv4.
+    pub second: BTreeMap<NetworkId, IpNet>,
     /// Bridges of this host, in the order of the links.
     pub bridges: Vec<BridgePlace>,
     /// Ports on the host.
@@ -135,21 +142,22 @@ impl SandboxPlan {
         if id.is_empty() || id.len() > 64 || !id.bytes().all(|b| b.is_ascii_alphanumeric()) {
             return Err(NetworkError::Invalid(format!("{id:?} is no ID")));
         }
-        let parsed = |attachment: &SandboxAttachment| -> Result<IpNet, NetworkError> {
-            attachment.addr.parse().map_err(|_| {
+        let parsed = |addr: &str| -> Result<IpNet, NetworkError> {
+            addr.parse().map_err(|_| {
                 NetworkError::Invalid(format!(
                     "{}: {:?} is no address with prefix length",
                     spec.owner.in_words(),
-                    attachment.addr
+                    addr
                 ))
             })
         };
         let ingress = match &spec.ingress {
-            Some(place) => Some((place.network_id.clone(), parsed(place)?)),
+            Some(place) => Some((place.network_id.clone(), parsed(&place.addr)?)),
             None => None,
         };
         let mut attachments: Vec<(NetworkId, IpNet)> = Vec::new();
         let mut bridges = Vec::new();
+        let mut second = BTreeMap::new();
         let mut seen = BTreeSet::new();
         for attachment in &spec.attachments {
             if !seen.insert(&attachment.network_id) {
@@ -162,7 +170,10 @@ impl SandboxPlan {
             if is_bridge(&attachment.network_id) {
                 bridges.push(BridgePlace::parse(spec, attachment)?);
             } else {
-                attachments.push((attachment.network_id.clone(), parsed(attachment)?));
+                attachments.push((attachment.network_id.clone(), parsed(&attachment.addr)?));
+                if !attachment.addr6.is_empty() {
+                    second.insert(attachment.network_id.clone(), parsed(&attachment.addr6)?);
+                }
             }
         }
         let host_ports = spec
@@ -173,15 +184,63 @@ impl SandboxPlan {
         Ok(Self {
             spec: spec.clone(),
             attachments,
+            second,
             bridges,
             host_ports,
             ingress,
         })
     }
+
+    /// Its addresses on a network of the cluster, IPv4 first.
+    pub fn addrs(&self, network: &NetworkId) -> Vec<IpNet> {
+        let first = self
+            .attachments
+            .iter()
+            .chain(&self.ingress)
+            .filter(|(id, _)| id == network);
+        first
+            .map(|(_, addr)| addr)
+            .chain(self.second.get(network))
+            .copied()
+            .collect()
+    }
+
+    /// Its IPv6 addresses.
+    pub fn ipv6(&self) -> impl Iterator<Item = (&NetworkId, IpAddr)> {
+        let all = self
+            .attachments
+            .iter()
+            .map(|(id, addr)| (id, addr))
+            .chain(&self.second);
+        all.map(|(id, addr)| (id, addr.addr()))
+            .filter(|(_, addr)| addr.is_ipv6())
+    }
+
+    /// Those that it needs packet rules for. Names are asked for over IPv4, whatever the networks.
+    pub fn families(&self) -> &'static [Family] {
+        if self.ipv6().next().is_some() {
+            &Family::BOTH
+        } else {
+            &[Family::V4]
+        }
+    }
 }
 
 /// The published ports of a task (protocol and number), and its address on the gateway bridge.
 pub type Opened = (BTreeSet<(u8, u16)>, Option<IpAddr>);
+
+/// What the link and the routes to one network were made from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Routed {
+    /// All of the network's.
+    pub subnets: Vec<IpNet>,
+    /// Of the link.
+    pub mtu: u32,
+    /// The largest packet that reaches all its nodes; `u32::MAX` if any does, `None` if that is not measured yet.
+    pub path_mtu: Option<u32>,
+    /// The kernel has taken all of it.
+    pub written: bool,
+}
 
 /// A sandbox in the kernel.
 #[derive(Debug)]
@@ -200,6 +259,10 @@ pub struct LiveSandbox {
     pub balance: Option<Balance>,
     /// What its rules for published ports were made from; `None` = never written by this process.
     pub open: Option<Opened>,
+    /// Its routes, as this process has written them.
+    pub routed: BTreeMap<NetworkId, Routed>,
+    /// Who may call it; `None` = never written by this process.
+    pub filters: Option<Filters>,
 }
 
 impl LiveSandbox {
@@ -207,7 +270,7 @@ impl LiveSandbox {
     pub fn open_or_create(path: &Path, plan: SandboxPlan) -> io::Result<Self> {
         let netns = match Netns::open(path)? {
             Some(netns) => netns,
-            None => Netns::create(path, |_| prepare())?,
+            None => Netns::create(path, |_| prepare(&plan))?,
         };
         Ok(Self::adopt(netns, plan))
     }
@@ -222,6 +285,8 @@ impl LiveSandbox {
             bound: Vec::new(),
             balance: None,
             open: None,
+            routed: BTreeMap::new(),
+            filters: None,
         }
     }
 
@@ -253,14 +318,46 @@ impl LiveSandbox {
         Ok(name)
     }
 
+    /// Name of its link to a network of the cluster.
+    pub fn overlay_link(&mut self, network: &NetworkId) -> io::Result<String> {
+        let own = self.plan.addrs(network);
+        self.link_to(network, |addr| own.contains(addr))
+    }
+
+    /// Lets in who the policies of its networks let in. `views` are in the order of its attachments.
+    pub fn set_filters(&mut self, views: &[&NetworkView]) -> io::Result<()> {
+        let mut wanted = Filters::new();
+        for ((network, own), view) in self.plan.attachments.clone().iter().zip(views) {
+            if let Some(filter) = policy::plan(view, &self.plan.spec.owner, own.addr()) {
+                wanted.insert(self.overlay_link(network)?, filter);
+            }
+        }
+        if self.filters.as_ref() != Some(&wanted) {
+            for family in self.plan.families() {
+                if !wanted.is_empty() || self.has_filters(*family)? {
+                    self.netns.nft.commit(policy::rules(*family, &wanted))?;
+                }
+            }
+        }
+        self.filters = Some(wanted);
+        Ok(())
+    }
+
+    /// Whether the kernel has rules of a policy.
+    pub fn has_filters(&self, family: Family) -> io::Result<bool> {
+        Ok(!self
+            .netns
+            .nft
+            .rules(family.number(), POLICY_TABLE)?
+            .is_empty())
+    }
+
     /// Makes its balancing what the tables of its networks say. `gone` holds addresses whose tasks are no more:
     /// connections to them are forgotten, so that they end instead of hanging.
     pub fn set_balance(&mut self, views: &[&NetworkView], gone: &[IpAddr]) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
         let wanted = lb::plan(owner, views.iter().copied());
-        let addrs = self.plan.attachments.iter().map(|(_, addr)| addr.addr());
-        // Names are asked for over IPv4, whatever the networks.
-        let families: BTreeSet<Family> = addrs.chain([lb::NAMES_ADDR]).map(Family::of).collect();
+        let families = self.plan.families();
         let nft = &self.netns.nft;
         let write = |rules: &dyn Fn(Family) -> Batch| {
             let mut families = families.iter();
@@ -286,6 +383,12 @@ impl LiveSandbox {
         if withdrawn.is_empty() && gone.is_empty() {
             return Ok(());
         }
+        // The next holder of an IPv6 address may have another Ethernet address.
+        for addr in gone.iter().filter(|addr| addr.is_ipv6()) {
+            if let Some((link, _)) = self.netns.route.way_to(*addr) {
+                self.netns.route.remove_neighbour(link, *addr)?;
+            }
+        }
         // TCP connections go on while their task drains; what has no connection would stay for ever.
         nft.forget_connections(|protocol, to, answers| {
             gone.contains(&answers)
@@ -295,10 +398,19 @@ impl LiveSandbox {
 }
 
 /// Settings of a container's namespace, as Docker's: no IPv6 by itself, low ports and ping for everyone.
-fn prepare() -> io::Result<()> {
+fn prepare(plan: &SandboxPlan) -> io::Result<()> {
+    // A connection through a virtual address that one side has closed may be silent for an hour, not only a minute. Not where
+    // strangers call: they could fill the kernel's table.
+    if plan.ingress.is_none() && plan.host_ports.is_empty() {
+        for state in ["close_wait", "fin_wait"] {
+            let _ = netns::sysctl(
+                &format!("netfilter/nf_conntrack_tcp_timeout_{state}"),
+                "3600",
+            );
+        }
+    }
+    netns::forbid_ipv6();
     for (path, value) in [
-        ("ipv6/conf/all/disable_ipv6", "1"),
-        ("ipv6/conf/default/disable_ipv6", "1"),
         // Other containers are no routers.
         ("ipv6/conf/default/accept_ra", "0"),
         ("ipv4/ip_unprivileged_port_start", "0"),

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use super::bridges::FAMILY;
 use super::gateway::{Gateway, check_bridge, make, port_name, port_settings};
 use super::host::Host;
+use super::host::family::Family;
 use super::host::firewall::{self, Verdict, Way};
 use super::host::legacy;
 use super::host::nft::{Batch, TABLE, Value};
@@ -48,6 +49,16 @@ impl Gateway {
         self.write_rules(host)
     }
 
+    /// Keeps tasks from this UDP port.
+    pub(super) fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
+        let is_news = self.vxlan_port.replace(port) != Some(port);
+        if is_news && !self.bridges.is_empty() {
+            self.write_rules(host)
+        } else {
+            Ok(())
+        }
+    }
+
     fn write_rules(&mut self, host: &Host) -> Result<(), NetworkError> {
         host.nft
             .commit(self.rules())
@@ -82,7 +93,7 @@ impl Gateway {
         }
         self.take_ports(host);
         ours.extend(also.map(str::to_owned));
-        mended.problems = clear_the_way(host, &ours, &mut mended.restored)?;
+        mended.problems = clear_the_way(host, FAMILY, &ours, &mut mended.restored)?;
         Ok(mended)
     }
 
@@ -220,21 +231,25 @@ fn look(host: &Host) -> Result<Written, NetworkError> {
 }
 
 /// Sees to the packet rules of other programs; returns what only people can change.
-fn clear_the_way(
+pub(super) fn clear_the_way(
     host: &Host,
+    family: Family,
     links: &[String],
     restored: &mut Vec<String>,
 ) -> Result<Vec<String>, NetworkError> {
     let failed = || failed_to("look at the packet rules of other programs");
     let mut problems = Vec::new();
-    for link in links.iter().filter(|link| *link != INGRESS) {
+    for link in links
+        .iter()
+        .filter(|link| *link != INGRESS && family == Family::V4)
+    {
         let refused = host.run(|| legacy::forward_refuses(link));
         if refused.map_err(failed())? {
             problems.push(legacy::explain(link));
         }
     }
     for chain in host.nft.chains().map_err(failed())? {
-        if !firewall::is_forwarding(&chain) || chain.table == TABLE {
+        if !firewall::is_forwarding(&chain, family) || chain.table == TABLE {
             continue;
         }
         let rules = host.nft.rules(chain.family, &chain.table);
@@ -244,7 +259,7 @@ fn clear_the_way(
                 Verdict::Clear => {}
                 Verdict::InTheWay => problems.push(firewall::explain(&chain, link)),
                 Verdict::Allow(ways, before) => {
-                    let mut batch = Batch::new(FAMILY);
+                    let mut batch = Batch::new(family);
                     for way in ways {
                         batch.allow_in_iptables(link, way == Way::Out, before);
                     }

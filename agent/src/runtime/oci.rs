@@ -394,10 +394,10 @@ impl Runtime for OciRuntime {
     }
 
     async fn list(&self) -> Result<Vec<Container>, RuntimeError> {
-        let dir = self.config.root.join("containers");
+        let (dir, run) = (self.config.root.join("containers"), self.config.run.clone());
         let found = blocking(move || {
-            let mut found = Vec::new();
-            for entry in fs::read_dir(dir)? {
+            let mut found = BTreeSet::new();
+            for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
                 let name = entry?.file_name();
                 let id = name.to_str().filter(|id| swarm_proto::id::is_id(id));
                 // Or a person's: only what is complete says so.
@@ -414,7 +414,7 @@ impl Runtime for OciRuntime {
                 containers.push(Container { owner, state });
                 continue;
             }
-            // Half-made by an agent that was killed, unless another call makes it right now.
+            // Half-made by an agent that was killed, or its disk was wiped; unless another call makes it right now.
             let lock = self.step_lock(&owner);
             if let Ok(_step) = lock.try_lock()
                 && self.existing(&owner).is_err()

@@ -52,7 +52,10 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
             ));
         };
         let network = NetworkId::from(&attachment.network_id);
-        let place = SandboxAttachment::new(network, addr.as_str());
+        let place = SandboxAttachment {
+            addr6: attachment.addresses.get(1).cloned().unwrap_or_default(),
+            ..SandboxAttachment::new(network, addr.as_str())
+        };
         match attachment.ingress {
             true => ingress = Some(place),
             false => attachments.push(place),
@@ -171,7 +174,7 @@ fn own_addresses(task: &Task) -> Vec<String> {
     task.networks
         .iter()
         .filter(|attachment| !attachment.ingress)
-        .filter_map(|attachment| attachment.addresses.first())
+        .flat_map(|attachment| &attachment.addresses)
         .map(|addr| addr.split('/').next().unwrap_or(addr).to_owned())
         .collect()
 }

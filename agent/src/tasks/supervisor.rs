@@ -16,6 +16,7 @@ use swarm_proto::names::is_attachment;
 use swarm_proto::v1::{SessionInfo, Task, TaskState};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -78,6 +79,8 @@ pub(crate) struct Runner {
     underlay: (IpAddr, u16),
     collect: Arc<Notify>,
     leaving: Option<oneshot::Sender<()>>,
+    /// Since when no leader hears this node.
+    unheard_since: Option<Instant>,
     cancel: CancellationToken,
 }
 
@@ -102,6 +105,7 @@ impl Runner {
             underlay,
             collect,
             leaving: None,
+            unheard_since: Some(Instant::now()),
             cancel,
         }
     }
@@ -115,8 +119,10 @@ impl Runner {
         }
         self.set_goal();
         loop {
+            let next_stop = self.stop_unheard();
             tokio::select! {
                 () = self.cancel.cancelled() => break,
+                () = tokio::time::sleep_until(next_stop.unwrap_or_else(Instant::now)), if next_stop.is_some() => {}
                 Some(request) = inbox.recv() => match request {
                     Request::Apply(set, done) => {
                         let result = self.apply(&set).await;
@@ -144,6 +150,35 @@ impl Runner {
                 tracing::error!(%error, "a task's loop has panicked");
             }
         }
+    }
+
+    /// Stops the tasks that are not to run without a manager for as long as this node has none. Returns when the next is due.
+    fn stop_unheard(&mut self) -> Option<Instant> {
+        if self.session.borrow().is_heard() {
+            self.unheard_since = None;
+            return None;
+        }
+        let since = *self.unheard_since.get_or_insert_with(Instant::now);
+        let waiting = self.actors.iter().filter_map(|(id, wanted)| {
+            let task = Arc::clone(&wanted.borrow().task);
+            let after = task
+                .spec
+                .as_ref()?
+                .stops_after()
+                .filter(|_| task.desired_state() <= TaskState::Running)?;
+            if since.elapsed() < after {
+                return since.checked_add(after);
+            }
+            tracing::warn!(task = %id, ?after, "no manager is heard: stopping the task");
+            let stopped = Task {
+                desired_state: TaskState::Shutdown.into(),
+                withdrawn: true,
+                ..Task::clone(&task)
+            };
+            wanted.send_modify(|wanted| wanted.task = Arc::new(stopped));
+            None
+        });
+        waiting.min()
     }
 
     async fn apply(&mut self, set: &AssignmentSet) -> Result<(), ApplyError> {
@@ -298,7 +333,12 @@ impl Runner {
         let port = data_path_port(Some(&info));
         if port != self.underlay.1 {
             let (addr, _) = self.underlay;
-            match self.deps.dataplane.set_underlay(addr, port).await {
+            match self
+                .deps
+                .dataplane
+                .set_underlay(&self.deps.node, addr, port)
+                .await
+            {
                 Ok(()) => self.underlay.1 = port,
                 Err(error) => {
                     tracing::warn!(%error, "cannot use data path port {port}");

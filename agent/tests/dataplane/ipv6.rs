@@ -53,7 +53,6 @@ async fn containers_of_an_ipv6_network_find_each_other_and_their_services() {
     let three = lab.hosts[0].ensure_sandbox(&spec(&[&other], 13)).await;
     let tables = |netns: &Path| command(netns, "nft list tables").1;
     assert_eq!(tables(&three.unwrap().netns), "table ip swarm\n");
-    assert_eq!(tables(&lab.netns(1)), "table ip swarm\n");
     assert!(tables(&one.netns).contains("table ip6 swarm"));
     lab.end().await;
 }

@@ -129,7 +129,7 @@ impl Lab {
         .unwrap();
         let addr = Ipv4Addr::new(192, 0, 2, host as u8);
         dataplane
-            .set_underlay(IpAddr::V4(addr), 4789)
+            .set_underlay(&format!("n{host}").into(), IpAddr::V4(addr), 4789)
             .await
             .unwrap();
         Arc::new(dataplane)
@@ -245,7 +245,7 @@ pub fn add_task(view: &mut NetworkView, n: u8, host: u8) {
             name: "web".into(),
             vip: format!("{base}200"),
             aliases: vec!["www".into()],
-            ports: vec![],
+            ..Default::default()
         }),
     );
 }

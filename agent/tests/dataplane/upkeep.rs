@@ -380,7 +380,7 @@ async fn an_address_that_comes_late_is_waited_for_and_one_that_is_gone_is_named(
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);
     lab.set_network(&view).await;
-    host.set_underlay("192.0.2.77".parse().unwrap(), 4789)
+    host.set_underlay(&"n1".into(), "192.0.2.77".parse().unwrap(), 4789)
         .await
         .unwrap();
     let mut problems = host.problems();

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use swarm_proto::v1::{
-    ClientCertificate, CreateClientCertificateRequest, GetClusterRequest,
-    RevokeClientCertificateRequest,
+    ClientCertificate, CreateClientCertificateRequest, GetClusterRequest, PersonRole,
+    RevokeClientCertificateRequest, Rights,
 };
 
 use crate::daemon::Daemon;
@@ -19,6 +19,7 @@ use crate::output::list::{self, Columns, Format, Row};
 
 const COLUMNS: Columns = &[
     ("Name", "NAME"),
+    ("Role", "ROLE"),
     ("Created", "CREATED"),
     ("Expires", "EXPIRES"),
     ("Fingerprint", "FINGERPRINT"),
@@ -45,6 +46,12 @@ pub struct Create {
     /// The directory, which must not have a key yet (default: one called like NAME, here)
     #[arg(short, long)]
     out: Option<PathBuf>,
+    /// What its holder may do ("read", "deploy", "admin")
+    #[arg(long, default_value = "admin", value_parser = role)]
+    role: PersonRole,
+    /// Only services, networks, secrets and configs with this label ("key=value")
+    #[arg(long, visible_alias = "label", value_parser = limit)]
+    limit: Vec<(String, String)>,
     /// Whose it is
     name: String,
 }
@@ -65,6 +72,18 @@ pub struct Revoke {
     /// Whose they are
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
+}
+
+fn role(text: &str) -> std::result::Result<PersonRole, &'static str> {
+    [PersonRole::Read, PersonRole::Deploy, PersonRole::Admin]
+        .into_iter()
+        .find(|role| role.word() == text)
+        .ok_or("it must be read, deploy or admin")
+}
+
+fn limit(text: &str) -> std::result::Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("it must be key=value")?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Runs the verb.
@@ -117,6 +136,10 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
         .transpose();
     let request = CreateClientCertificateRequest {
         name: flags.name.clone(),
+        rights: Some(Rights {
+            role: flags.role.into(),
+            labels: flags.limit.into_iter().collect(),
+        }),
         expiry: expiry.map_err(|error| format!("invalid expiry: {error}"))?,
     };
     let answer = match daemon.control().create_client_certificate(request).await {
@@ -136,7 +159,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
     let certificate = answer.certificate.unwrap_or_default();
     output::line(&format!(
         "{} may use Docker's API until {}. With the directory {} on another machine:\n\n    \
-         export DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH={} DOCKER_HOST=tcp://NODE:2376\n\n\
+         export DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH={} DOCKER_HOST=tcp://NODE:2376 SWARM_HOST=tcp://NODE:2376\n\n\
          NODE is any node with docker-listen in /etc/swarm/swarmd.toml.",
         flags.name,
         human::rfc3339(certificate.expires_at.as_ref()),
@@ -190,6 +213,7 @@ fn row(one: &ClientCertificate, whole: bool) -> Row {
         // What `--quiet` shows.
         ("ID", one.name.clone()),
         ("Name", one.name.clone()),
+        ("Role", one.rights.clone().unwrap_or_default().to_string()),
         ("Created", human::ago(one.created_at.as_ref(), now)),
         ("Expires", expires),
         ("ExpiresAt", human::rfc3339(one.expires_at.as_ref())),

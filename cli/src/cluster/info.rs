@@ -36,6 +36,7 @@ fn state(info: &InfoResponse) -> &'static str {
         LocalState::Pending => "pending",
         LocalState::Active => "active",
         LocalState::Error => "error",
+        LocalState::Locked => "locked",
     }
 }
 

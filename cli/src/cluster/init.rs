@@ -40,6 +40,9 @@ pub struct Init {
     /// Dispatcher heartbeat period (ns|us|ms|s|m|h)
     #[arg(long, value_parser = parse_duration)]
     dispatcher_heartbeat: Option<Duration>,
+    /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
+    #[arg(long)]
+    autolock: bool,
 }
 
 /// Makes this node the first manager of a new cluster.
@@ -55,6 +58,7 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
         node_cert_expiry: span(flags.cert_expiry),
         heartbeat_period: span(flags.dispatcher_heartbeat),
         data_path_port: flags.data_path_port,
+        autolock: flags.autolock,
     };
     let answer = daemon.local().init(request).await?.into_inner();
     let token = answer.tokens.unwrap_or_default().worker;
@@ -64,5 +68,9 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
          swarm join --token {token} {}\n\n\
          To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions.\n",
         answer.node_id, answer.advertise_addr
-    ))
+    ))?;
+    if flags.autolock {
+        super::lock::key(Default::default(), daemon).await?;
+    }
+    Ok(())
 }

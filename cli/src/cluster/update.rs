@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_proto::v1::{ClusterSpec, GetClusterRequest, UpdateClusterRequest};
+use swarm_proto::v1::{ClusterSpec, UpdateClusterRequest};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -10,7 +10,7 @@ use crate::output;
 use crate::output::human::parse_duration;
 
 /// Change the settings of the swarm
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Debug, Default)]
 pub struct Update {
     /// Task history retention limit
     #[arg(long)]
@@ -30,21 +30,50 @@ pub struct Update {
     /// Let them have it no more; what runs stays as it is
     #[arg(long)]
     disallow: Vec<String>,
+    /// Change manager autolocking setting (true|false)
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    autolock: Option<bool>,
+    /// Move at most so many tasks in an hour to even out the nodes (0 = none, the default)
+    #[arg(long, value_name = "MOVES")]
+    rebalance_per_hour: Option<u32>,
 }
 
 /// Changes what is given.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
-    let cluster = daemon.control().get_cluster(GetClusterRequest {}).await?;
-    let cluster = cluster.into_inner();
+    let locks = write(flags, daemon).await?;
+    output::line("Swarm updated.")?;
+    if locks {
+        super::lock::key(Default::default(), daemon).await?;
+    }
+    Ok(())
+}
+
+/// Changes how long the next certificates of nodes live.
+pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result {
+    write(
+        Update {
+            cert_expiry: Some(expiry),
+            ..Update::default()
+        },
+        daemon,
+    )
+    .await
+    .map(drop)
+}
+
+/// Says whether this has turned autolock on.
+async fn write(flags: Update, daemon: &Daemon) -> Result<bool> {
+    let cluster = daemon.cluster().await?;
     let version = cluster.version();
     let mut spec = cluster.spec.unwrap_or_default();
+    let locks = flags.autolock == Some(true) && !spec.autolock;
     change(&mut spec, flags);
     let request = UpdateClusterRequest {
         version,
         spec: Some(spec),
     };
     daemon.control().update_cluster(request).await?;
-    output::line("Swarm updated.")
+    Ok(locks)
 }
 
 fn change(spec: &mut ClusterSpec, flags: Update) {
@@ -61,6 +90,8 @@ fn change(spec: &mut ClusterSpec, flags: Update) {
     if flags.snapshot_interval.is_some() {
         spec.snapshot_interval = flags.snapshot_interval;
     }
+    spec.autolock = flags.autolock.unwrap_or(spec.autolock);
+    spec.rebalance_per_hour = flags.rebalance_per_hour.unwrap_or(spec.rebalance_per_hour);
     spec.allowed.retain(|name| !flags.disallow.contains(name));
     for name in flags.allow {
         if !spec.allowed.contains(&name) {

@@ -4,20 +4,23 @@ use std::collections::BTreeMap;
 
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::v1::{
-    EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice, JobSchedule, Overlap,
-    Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ResourceRequirements, Resources,
-    RestartCondition, RestartPolicy, ServiceMode, SpreadOver, UpdateConfig, UpdateOrder,
-    placement_preference, service_mode::Mode,
+    Autoscale, EndpointMode, FailureAction, GlobalJob, GlobalMode, HostDevice, JobSchedule,
+    Overlap, Placement, PlacementPreference, ReplicatedJob, ReplicatedMode, ResourceRequirements,
+    Resources, RestartCondition, RestartPolicy, ServiceMode, SilencePolicy, SpreadOver,
+    UpdateConfig, UpdateOrder, Usage, placement_preference, service_mode::Mode,
 };
 
 use super::fields::{Field, Fields};
 use crate::service::host::gpus;
+use crate::service::load::silence;
 
-/// `schedule` is our own.
-pub const KEYS: [&str; 10] = [
+/// `autoscale`, `on_silence` and `schedule` are our own.
+pub const KEYS: [&str; 12] = [
+    "autoscale",
     "endpoint_mode",
     "labels",
     "mode",
+    "on_silence",
     "placement",
     "replicas",
     "resources",
@@ -94,19 +97,65 @@ impl<'a> Deploy<'a> {
         let replicas = either(replicas, self.service.get("scale"), |field| {
             field.whole::<u64>()
         });
+        let autoscale = self.autoscale();
+        let replicated = Mode::Replicated(ReplicatedMode {
+            replicas: replicas.or(autoscale.map(|range| range.min)),
+            autoscale,
+        });
         let mode = self.deploy.get("mode").and_then(|mode| {
             mode.word(&[
-                ("replicated", Mode::Replicated(ReplicatedMode { replicas })),
+                ("replicated", replicated),
                 ("global", Mode::Global(GlobalMode {})),
                 ("replicated-job", job(replicas)),
                 ("global-job", Mode::GlobalJob(GlobalJob {})),
             ])
         });
-        let mode = mode.unwrap_or(Mode::Replicated(ReplicatedMode { replicas }));
+        let mode = mode.unwrap_or(replicated);
         if let (Mode::Global(_) | Mode::GlobalJob(_), Some(given)) = (mode, given) {
             given.problem("a global service has one task on each node: leave this out");
         }
+        if let Some(given) = self.deploy.get("autoscale").filter(|_| mode != replicated) {
+            given.problem("only a replicated service has a range of replicas");
+        }
         ServiceMode { mode: Some(mode) }
+    }
+
+    fn autoscale(&self) -> Option<Autoscale> {
+        let fields = self.deploy.get("autoscale")?.map(&[
+            "cpus",
+            "down_delay",
+            "max",
+            "memory",
+            "min",
+            "requests",
+        ]);
+        let number = |key| fields.get(key)?.whole();
+        let target = Usage {
+            nano_cpus: fields
+                .get("cpus")
+                .and_then(|cpus| cpus.cpus())
+                .map_or(0, i64::unsigned_abs),
+            memory_bytes: fields
+                .get("memory")
+                .and_then(|size| size.size())
+                .map_or(0, i64::unsigned_abs),
+            requests: number("requests").unwrap_or(0),
+        };
+        if fields.get("max").is_none() {
+            fields.field.problem("needs max: the most replicas");
+        }
+        Some(Autoscale {
+            min: number("min").unwrap_or(1),
+            max: number("max")?,
+            target: Some(target),
+            down_delay: fields.get("down_delay").and_then(|delay| delay.duration()),
+        })
+    }
+
+    pub fn silence(&self) -> Option<SilencePolicy> {
+        self.deploy
+            .get("on_silence")?
+            .read("must be keep, replace, replace:TIME or stop:TIME", silence)
     }
 
     pub fn endpoint_mode(&self) -> EndpointMode {

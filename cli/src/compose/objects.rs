@@ -176,22 +176,19 @@ fn network(short: &str, field: &Field<'_>) -> Network {
             spec: Err(missing),
         };
     }
+    let mut spec = overlay(field.all, &name);
     if let Some(driver) = fields.get("driver") {
         match driver.text() {
             Some("overlay") | None => {}
+            Some(macvlan @ "macvlan") => macvlan.clone_into(&mut spec.driver),
             Some("bridge" | "default") => {
                 driver.warn("a bridge does not reach other nodes: overlay is taken instead");
             }
-            Some(_) => driver.wrong("must be overlay, which reaches all nodes"),
+            Some(_) => driver.wrong("must be overlay, which reaches all nodes, or macvlan"),
         }
     }
-    for (key, is_had) in [("enable_ipv4", true), ("enable_ipv6", false)] {
-        let other = fields.get(key).filter(|field| field.yes() == Some(!is_had));
-        if let Some(other) = other {
-            other.problem("overlay networks have IPv4 only: leave this out");
-        }
-    }
-    let mut spec = overlay(field.all, &name);
+    spec.no_ipv4 = fields.get("enable_ipv4").and_then(|field| field.yes()) == Some(false);
+    spec.ipv6 = fields.yes("enable_ipv6");
     let labels = with_stack(field.all, fields.labels("labels"));
     spec.annotations = Some(Annotations {
         name: name.clone(),
@@ -209,20 +206,16 @@ fn network(short: &str, field: &Field<'_>) -> Network {
 
 fn ipam(field: &Field<'_>) -> IpamOptions {
     let fields = field.map(&["config", "driver", "options"]);
-    let refuse = |fields: &Fields<'_>, key: &str| {
-        if let Some(field) = fields.get(key).filter(|field| !field.asks_nothing()) {
-            field.problem("cannot be honoured: leave this out");
-        }
-    };
-    refuse(&fields, "options");
+    if let Some(field) = fields.get("options").filter(|field| !field.asks_nothing()) {
+        field.problem("cannot be honoured: leave this out");
+    }
     let pool = |field: Field<'_>| {
         let fields = field.map(&["aux_addresses", "gateway", "ip_range", "subnet"]);
-        refuse(&fields, "aux_addresses");
         IpamPool {
             subnet: fields.text("subnet"),
             ip_range: fields.text("ip_range"),
             gateway: fields.text("gateway"),
-            ..IpamPool::default()
+            auxiliary_addresses: fields.labels("aux_addresses"),
         }
     };
     let driver = fields.get("driver");

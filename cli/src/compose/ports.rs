@@ -48,18 +48,12 @@ fn short(field: &Field<'_>) -> Option<Vec<PortConfig>> {
 }
 
 fn published(field: &Field<'_>, text: &str) -> Option<Vec<PortConfig>> {
-    if text.contains('[') || text.matches(':').count() > 2 {
-        field.wrong(
-            "must have an IPv4 address: ports are not published at others, e.g. 127.0.0.1:8080:80",
-        );
-        return None;
-    }
     let ports = flags::publish(text);
     ports.map_err(|message| field.problem(message)).ok()
 }
 
 fn everywhere(mut port: PortConfig) -> PortConfig {
-    if port.address == "0.0.0.0" {
+    if ["0.0.0.0", "::"].contains(&port.address.as_str()) {
         port.address.clear();
     }
     port
@@ -188,6 +182,11 @@ fn by_networks(
             let fields = options(&field);
             attachment = attached(network.name.clone(), name, fields.texts("aliases"));
             attachment.driver_opts = fields.labels("driver_opts");
+            for address in ["ipv4_address", "ipv6_address"].map(|key| fields.text(key)) {
+                if !address.is_empty() {
+                    attachment.add_slot_address(&address);
+                }
+            }
         }
         all.insert(short.to_owned(), attachment);
     }
@@ -206,13 +205,7 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
         "mac_address",
         "priority",
     ]);
-    for key in [
-        "interface_name",
-        "ipv4_address",
-        "ipv6_address",
-        "link_local_ips",
-        "mac_address",
-    ] {
+    for key in ["interface_name", "link_local_ips", "mac_address"] {
         if let Some(field) = fields.get(key).filter(|field| !field.asks_nothing()) {
             field.problem("cannot be honoured: tasks come and go, use the name of the service");
         }

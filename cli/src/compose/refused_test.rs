@@ -51,10 +51,6 @@ fn problems_are_said_in_one_sentence() {
             "secrets: \"key\" is not below `secrets:` of the file: add it there",
         ),
         (
-            "ports: ['[::1]:80:80']",
-            "ports: must have an IPv4 address: ports are not published at others, e.g. 127.0.0.1:8080:80 (given: \"[::1]:80:80\")",
-        ),
-        (
             "ports: ['x:80']",
             "ports: invalid port \"x\" in \"x:80\": it must be a number from 1 to 65535",
         ),
@@ -207,8 +203,8 @@ fn files_that_cannot_be_read_are_named() {
             "compose.yaml:1: secrets.a: must say where it comes from, e.g. file: ./password.txt, or external: true",
         ),
         (
-            "networks: {a: {driver: macvlan}}",
-            "compose.yaml:1: networks.a.driver: must be overlay, which reaches all nodes (given: \"macvlan\")",
+            "networks: {a: {driver: weave}}",
+            "compose.yaml:1: networks.a.driver: must be overlay, which reaches all nodes, or macvlan (given: \"weave\")",
         ),
         (
             "volumes: {a: {driver: rexray}}",

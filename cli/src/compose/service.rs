@@ -55,6 +55,7 @@ pub fn service<'a>(
         host: (host != HostOptions::default()).then_some(host),
         log_driver: host::log_driver(fields),
         generic_resources: deploy.generic_resources(),
+        silence: deploy.silence(),
         ..TaskSpec::default()
     };
     let spec = ServiceSpec {

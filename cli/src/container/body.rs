@@ -324,12 +324,15 @@ fn networks(place: &Place) -> Result<(String, Map<String, Value>), String> {
         }
         all.insert(name, endpoint);
     }
-    if !place.network_alias.is_empty() || !place.ip.is_empty() {
+    if !place.network_alias.is_empty() || !place.ip.is_empty() || !place.ip6.is_empty() {
         if mode.is_empty() {
             return Err("--ip and --network-alias need a --network to be on".to_owned());
         }
         if let Some(first) = all.get_mut(&mode) {
-            add(first, endpoint_json(&place.ip, &place.network_alias));
+            add(
+                first,
+                endpoint_json(&place.ip, &place.ip6, &place.network_alias),
+            );
         }
     }
     let alone =
@@ -348,10 +351,13 @@ fn networks(place: &Place) -> Result<(String, Map<String, Value>), String> {
 }
 
 /// A place on a network.
-pub fn endpoint_json(ip: &str, aliases: &[String]) -> Value {
+pub fn endpoint_json(ip: &str, ip6: &str, aliases: &[String]) -> Value {
     let mut endpoint = json!({});
     if !ip.is_empty() {
         endpoint["IPAMConfig"] = json!({"IPv4Address": ip});
+    }
+    if !ip6.is_empty() {
+        endpoint["IPAMConfig"]["IPv6Address"] = ip6.into();
     }
     if !aliases.is_empty() {
         endpoint["Aliases"] = json!(aliases);
@@ -365,7 +371,7 @@ fn endpoint(text: &str) -> Result<(String, Value), String> {
         return Ok((text.to_owned(), json!({})));
     }
     let (mut name, mut ip, mut mac) = (String::new(), String::new(), String::new());
-    let (mut aliases, mut options) = (Vec::new(), Map::new());
+    let (mut ip6, mut aliases, mut options) = ("", Vec::new(), Map::new());
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -374,6 +380,7 @@ fn endpoint(text: &str) -> Result<(String, Value), String> {
             "name" => value.clone_into(&mut name),
             "alias" => aliases.push(value.to_owned()),
             "ip" => value.clone_into(&mut ip),
+            "ip6" => ip6 = value,
             "mac-address" => value.clone_into(&mut mac),
             "driver-opt" => {
                 let (key, value) = flags::key_value(value)?;
@@ -385,7 +392,7 @@ fn endpoint(text: &str) -> Result<(String, Value), String> {
     if name.is_empty() {
         return Err(format!("network name/id is not specified in {text:?}"));
     }
-    let mut endpoint = endpoint_json(&ip, &aliases);
+    let mut endpoint = endpoint_json(&ip, ip6, &aliases);
     if !mac.is_empty() {
         endpoint["MacAddress"] = mac.into();
     }

@@ -116,6 +116,9 @@ pub struct Place {
     /// IPv4 address (e.g., 172.30.100.104)
     #[arg(long, default_value = "")]
     pub ip: String,
+    /// IPv6 address (e.g., 2001:db8::33)
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub ip6: String,
     /// Container MAC address (e.g., 92:d0:c6:0a:29:33)
     #[arg(long, default_value = "")]
     pub mac_address: String,

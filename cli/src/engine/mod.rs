@@ -1,11 +1,10 @@
 //! The connection to Docker's API of this node, which people's own containers, images and volumes are behind.
 //!
-//! A connection for each request: its socket is on this machine.
+//! A connection for each request.
 
 mod body;
 pub mod session;
-
-use std::path::{Path, PathBuf};
+mod target;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
@@ -17,9 +16,9 @@ use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
-use tokio::net::UnixStream;
 
 pub use self::body::{Lines, Pieces, upload};
+pub use self::target::Target;
 use crate::failure::{Failure, Result};
 
 /// Most bytes of an answer that is read as a whole.
@@ -33,7 +32,7 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, std::io::Error
 /// The engine of this node.
 #[derive(Clone, Debug)]
 pub struct Engine {
-    socket: PathBuf,
+    target: Target,
 }
 
 /// A request that is being put together.
@@ -130,16 +129,16 @@ impl Call {
 }
 
 impl Engine {
-    /// The one whose socket is beside swarmd's.
-    pub fn beside(socket: &Path) -> Self {
+    /// That of this swarmd.
+    pub fn of(target: &Target) -> Self {
         Self {
-            socket: socket.with_file_name("docker.sock"),
+            target: target.clone(),
         }
     }
 
     /// A person's own container of this name or ID, if there is one; those of tasks are none.
     pub async fn own_container(&self, reference: &str) -> Result<Option<Value>> {
-        if !self.socket.exists() {
+        if self.target.remote().is_none() && !self.target.docker_socket().exists() {
             // A swarmd that is older than this program.
             return Ok(None);
         }
@@ -158,10 +157,13 @@ impl Engine {
 
     /// Sends a request. The answer is one that says "done": others are failures.
     async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>> {
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .map_err(|error| Failure::unreached(&self.socket, &error))?;
-        let lost = |error: hyper::Error| format!("the connection to swarmd was lost: {error}");
+        let stream = self.target.connect().await?;
+        let hint = self.target.remote().map_or(
+            "",
+            |_| " (is the certificate one of this swarm, and not revoked?)",
+        );
+        let lost =
+            |error: hyper::Error| format!("the connection to swarmd was lost: {error}{hint}");
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
         tokio::spawn(connection.with_upgrades());
@@ -204,7 +206,16 @@ impl Engine {
 
     /// Takes over the connection: from now on it carries what a process reads and writes.
     pub async fn take_over(&self, call: Call, value: &Value) -> Result<TokioIo<Upgraded>> {
-        let mut request = json_request(call, value)?;
+        self.upgraded(json_request(call, value)?).await
+    }
+
+    /// A connection to the node's gRPC services.
+    pub async fn grpc(&self) -> Result<TokioIo<Upgraded>> {
+        self.upgraded(Call::post(&["swarm", "grpc"]).request(body::empty())?)
+            .await
+    }
+
+    async fn upgraded(&self, mut request: Request<Body>) -> Result<TokioIo<Upgraded>> {
         let headers = request.headers_mut();
         headers.insert(CONNECTION, http::HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, http::HeaderValue::from_static("tcp"));

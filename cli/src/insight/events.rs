@@ -1,7 +1,7 @@
-//! `swarm events`
+//! `swarm events` and `swarm audit`
 
 use serde_json::json;
-use swarm_proto::v1::{EventsRequest, Happening};
+use swarm_proto::v1::{EventsRequest, Happening, ObjectKind};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -36,8 +36,8 @@ const FILTERS: &[&str] = &[
     "type", "event", "service", "node", "network", "task", "name",
 ];
 
-/// Prints a line for each.
-pub async fn run(flags: Events, daemon: &Daemon) -> Result {
+/// Prints a line for each; `by_people`: only for what somebody has asked for, with the name.
+pub async fn run(flags: Events, by_people: bool, daemon: &Daemon) -> Result {
     let is_json = match flags.format.as_deref() {
         None => false,
         Some("json") => true,
@@ -66,6 +66,7 @@ pub async fn run(flags: Events, daemon: &Daemon) -> Result {
         kinds: kinds?.into_iter().map(Into::into).collect(),
         refs: refs.iter().flat_map(|key| given.values(key)).collect(),
         actions: given.values("event"),
+        by_people,
     };
     let mut events = daemon.insight().events(request).await?.into_inner();
     while let Some(message) = events.message().await? {
@@ -74,7 +75,7 @@ pub async fn run(flags: Events, daemon: &Daemon) -> Result {
             .iter()
             .map(|event| match is_json {
                 true => format!("{}\n", as_json(event)),
-                false => format!("{}\n", line(event)),
+                false => format!("{}\n", line(event, by_people)),
             })
             .collect();
         output::print(&lines)?;
@@ -93,19 +94,27 @@ fn as_json(event: &Happening) -> serde_json::Value {
         "Node": event.node,
         "ServiceID": event.service_id,
         "Index": event.index,
+        "Who": event.author.as_ref().map(|author| &author.name),
+        "From": event.author.as_ref().map(|author| &author.from),
     })
 }
 
 /// "2026-12-24 19:40:01  task web.1 failed on h1: exit code 1"
-fn line(event: &Happening) -> String {
+fn line(event: &Happening, with_author: bool) -> String {
+    let author = event.author.as_ref().filter(|_| with_author);
+    let author = author
+        .map(|author| format!("{} from {}  ", author.name, author.from))
+        .unwrap_or_default();
     let at = event.at.unwrap_or_default();
     let at = jiff::Timestamp::new(at.seconds, 0).unwrap_or_default();
     let at = at.to_zoned(jiff::tz::TimeZone::system());
+    let subject = match event.kind() {
+        ObjectKind::Cluster => "cluster".to_owned(),
+        kind => format!("{} {}", super::word(kind), event.name),
+    };
     let mut text = format!(
-        "{}  {} {} {}",
+        "{}  {author}{subject} {}",
         at.strftime("%F %T"),
-        super::word(event.kind()),
-        event.name,
         event.action
     );
     if !event.node.is_empty() {

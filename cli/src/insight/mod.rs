@@ -20,6 +20,8 @@ pub enum Command {
     Status(status::Status),
     Whatif(whatif::Whatif),
     Events(events::Events),
+    /// List who has changed what, and from where: of the last hour unless told otherwise
+    Audit(events::Events),
     Diff(diff::Diff),
     Show(show::Show),
     Dashboard(dashboard::Dashboard),
@@ -31,7 +33,8 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Why(flags) => why::run(flags, daemon).await,
         Command::Status(flags) => status::run(flags, daemon).await,
         Command::Whatif(flags) => whatif::run(flags, daemon).await,
-        Command::Events(flags) => events::run(flags, daemon).await,
+        Command::Events(flags) => events::run(flags, false, daemon).await,
+        Command::Audit(flags) => events::run(flags, true, daemon).await,
         Command::Diff(flags) => diff::run(flags, daemon).await,
         Command::Show(flags) => show::run(flags, daemon).await,
         Command::Dashboard(flags) => dashboard::run(flags, daemon).await,

@@ -15,6 +15,9 @@ pub struct Connect {
     /// IPv4 address (e.g., "172.30.100.104")
     #[arg(long, default_value = "")]
     ip: String,
+    /// IPv6 address (e.g., "2001:db8::33")
+    #[arg(long, default_value = "")]
+    ip6: String,
     /// The network
     network: String,
     /// The container
@@ -37,7 +40,7 @@ pub struct Disconnect {
 pub async fn connect(flags: Connect, engine: &Engine) -> Result {
     let body = json!({
         "Container": flags.container,
-        "EndpointConfig": endpoint_json(&flags.ip, &flags.alias),
+        "EndpointConfig": endpoint_json(&flags.ip, &flags.ip6, &flags.alias),
     });
     let call = Call::post(&["networks", &flags.network, "connect"]);
     engine.tell(call, &body).await.map(drop)

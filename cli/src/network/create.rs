@@ -2,7 +2,9 @@
 
 use ipnet::IpNet;
 use std::net::IpAddr;
-use swarm_proto::v1::{Annotations, CreateNetworkRequest, IpamOptions, IpamPool, NetworkSpec};
+use swarm_proto::v1::{
+    Annotations, CreateNetworkRequest, IpamOptions, IpamPool, NetworkPolicy, NetworkSpec,
+};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -11,7 +13,7 @@ use crate::output;
 /// Create a network
 #[derive(clap::Args, Debug)]
 pub struct Create {
-    /// Driver to manage the network
+    /// Driver to manage the network: overlay, macvlan, or bridge (within each node)
     #[arg(short, long, default_value = "overlay")]
     driver: String,
     /// Subnet in CIDR format that represents a network segment
@@ -23,6 +25,18 @@ pub struct Create {
     /// Allocate container ip from a sub-range
     #[arg(long)]
     ip_range: Vec<String>,
+    /// An address that no container is given (NAME=ADDRESS)
+    #[arg(long)]
+    aux_address: Vec<String>,
+    /// Enable or disable IPv4 address assignment
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ipv4: Option<bool>,
+    /// Enable or disable IPv6 address assignment
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ipv6: Option<bool>,
+    /// Refuse all connections but these ('web->db:5432', as in `network update`)
+    #[arg(long, value_name = "RULE")]
+    allow: Vec<String>,
     /// Restrict external access to the network
     #[arg(long)]
     internal: bool,
@@ -35,7 +49,7 @@ pub struct Create {
     /// Set metadata on a network
     #[arg(long)]
     label: Vec<String>,
-    /// Set driver specific options
+    /// Set driver specific options: encrypted, com.docker.network.driver.mtu=BYTES, parent=LINK (macvlan)
     #[arg(short, long)]
     opt: Vec<String>,
     /// Control the network's scope
@@ -74,6 +88,23 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
             })
             .collect()
     };
+    let mut ipam = ipam(&flags.subnet, &flags.ip_range, &flags.gateway)?;
+    for text in &flags.aux_address {
+        let given = text
+            .split_once('=')
+            .and_then(|(name, addr)| Some((name, addr.parse::<IpAddr>().ok()?)));
+        let (name, addr) = given
+            .ok_or_else(|| format!("invalid aux-address {text:?}: write it as router=10.0.1.5"))?;
+        let mut pools = ipam.iter_mut().flat_map(|ipam| &mut ipam.configs);
+        let pool = pools.find(|pool| {
+            pool.subnet
+                .parse()
+                .is_ok_and(|subnet: IpNet| subnet.contains(&addr))
+        });
+        let pool = pool.ok_or_else(|| format!("no matching subnet for aux-address {addr}"))?;
+        pool.auxiliary_addresses
+            .insert(name.to_owned(), addr.to_string());
+    }
     Ok(NetworkSpec {
         annotations: Some(Annotations {
             name: flags.network.clone(),
@@ -84,7 +115,12 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
         internal: flags.internal,
         attachable: flags.attachable,
         ingress: flags.ingress,
-        ipam: ipam(&flags.subnet, &flags.ip_range, &flags.gateway)?,
+        ipam,
+        ipv6: flags.ipv6 == Some(true),
+        no_ipv4: flags.ipv4 == Some(false),
+        policy: (!flags.allow.is_empty()).then(|| NetworkPolicy {
+            allow: flags.allow.clone(),
+        }),
     })
 }
 

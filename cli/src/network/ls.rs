@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use swarm_proto::v1::{GetNetworkRequest, ListNetworksRequest, LocalNetwork, Network};
 
-use crate::daemon::Daemon;
+use crate::daemon::{Daemon, PAGE_SIZE};
 use crate::failure::Result;
 use crate::filter::Given;
 use crate::output::list::{self, Columns, Format, Row};
@@ -28,6 +28,7 @@ const COLUMNS: Columns = &[
     ("Name", "NAME"),
     ("Driver", "DRIVER"),
     ("Scope", "SCOPE"),
+    ("Used", "USED"),
 ];
 
 /// One line, wherever it comes from.
@@ -38,18 +39,17 @@ struct Line {
     scope: String,
     created: String,
     internal: bool,
+    v4: bool,
     v6: bool,
     labels: BTreeMap<String, String>,
+    /// Hundredths of its addresses; only managers know.
+    used: Option<u32>,
 }
 
 impl From<&Network> for Line {
     fn from(network: &Network) -> Self {
         let spec = network.spec.clone().unwrap_or_default();
         let annotations = spec.annotations.unwrap_or_default();
-        let pools = network
-            .subnets
-            .iter()
-            .filter_map(|subnet| subnet.pool.as_ref());
         Self {
             id: network.id.clone(),
             name: annotations.name,
@@ -57,7 +57,9 @@ impl From<&Network> for Line {
             scope: "swarm".to_owned(),
             created: human::rfc3339(network.meta.and_then(|meta| meta.created_at).as_ref()),
             internal: spec.internal,
-            v6: pools.into_iter().any(|pool| pool.subnet.contains(':')),
+            v4: !spec.no_ipv4,
+            v6: spec.ipv6,
+            used: None,
             labels: annotations.labels,
         }
     }
@@ -75,6 +77,8 @@ impl From<&LocalNetwork> for Line {
             scope: local.scope.clone(),
             created: String::new(),
             internal: local.internal,
+            v4: true,
+            used: None,
             v6: local.subnets.iter().any(|subnet| subnet.contains(':')),
             labels: BTreeMap::new(),
         }
@@ -96,10 +100,12 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let mut lines: Vec<Line> = if daemon.is_worker().await? {
         local.iter().map(Line::from).collect()
     } else {
-        let cluster = daemon.networks(ListNetworksRequest::default()).await?;
         let own = local.iter().filter(|local| local.scope == "local");
-        let cluster = cluster.iter().map(Line::from);
-        cluster.chain(own.map(Line::from)).collect()
+        of_cluster(daemon)
+            .await?
+            .into_iter()
+            .chain(own.map(Line::from))
+            .collect()
     };
     lines.retain(|line| {
         matches(line, &given) && (kinds.is_empty() || kinds.contains(&(line.scope == "swarm")))
@@ -114,11 +120,45 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         lines = kept;
     }
     lines.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    let knows_use = lines.iter().any(|line| line.used.is_some());
     let rows: Vec<_> = lines
         .into_iter()
         .map(|line| row(line, flags.no_trunc))
         .collect();
-    list::show(&flags.format, COLUMNS, &rows)
+    list::show(
+        &flags.format,
+        if knows_use {
+            COLUMNS
+        } else {
+            &COLUMNS[..COLUMNS.len() - 1]
+        },
+        &rows,
+    )
+}
+
+async fn of_cluster(daemon: &Daemon) -> Result<Vec<Line>> {
+    let (mut lines, mut request) = (
+        Vec::new(),
+        ListNetworksRequest {
+            page_size: PAGE_SIZE,
+            ..ListNetworksRequest::default()
+        },
+    );
+    loop {
+        let page = daemon
+            .control()
+            .list_networks(request.clone())
+            .await?
+            .into_inner();
+        lines.extend(page.networks.iter().map(|network| Line {
+            used: page.used_percent.get(&network.id).copied(),
+            ..network.into()
+        }));
+        if page.next_page_token.is_empty() {
+            return Ok(lines);
+        }
+        request.page_token = page.next_page_token;
+    }
 }
 
 fn matches(line: &Line, given: &Given) -> bool {
@@ -153,11 +193,16 @@ fn row(line: Line, whole: bool) -> Row {
         ("CreatedAt", line.created.clone()),
         ("Driver", line.driver.clone()),
         ("ID", id.to_owned()),
-        ("IPv4", "true".to_owned()),
+        ("IPv4", line.v4.to_string()),
         ("IPv6", line.v6.to_string()),
         ("Internal", line.internal.to_string()),
         ("Name", line.name.clone()),
         ("Scope", line.scope.clone()),
+        (
+            "Used",
+            line.used
+                .map_or_else(String::new, |used| format!("{used}%")),
+        ),
     ])
     .with_labels(line.labels)
 }
@@ -169,6 +214,8 @@ mod tests {
     #[test]
     fn networks_match_by_part_of_the_name_and_all_labels() {
         let line = Line {
+            v4: true,
+            used: None,
             id: "abc123".to_owned(),
             name: "my-net".to_owned(),
             driver: "overlay".to_owned(),

@@ -1,11 +1,13 @@
 //! `swarm network …`
 
+mod check;
 pub(crate) mod connect;
 pub(crate) mod create;
 mod inspect;
 mod ls;
 mod prune;
 mod rm;
+mod update;
 
 use swarm_proto::v1::{ListLocalNetworksRequest, LocalNetwork};
 
@@ -15,6 +17,7 @@ use crate::failure::Result;
 /// Manage networks
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Check(check::Check),
     Connect(connect::Connect),
     Disconnect(connect::Disconnect),
     Create(create::Create),
@@ -24,11 +27,13 @@ pub enum Command {
     Prune(prune::Prune),
     #[command(alias = "remove")]
     Rm(rm::Rm),
+    Update(update::Update),
 }
 
 /// Runs the verb.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
+        Command::Check(flags) => check::run(flags, daemon).await,
         Command::Connect(flags) => connect::connect(flags, &daemon.engine()).await,
         Command::Disconnect(flags) => connect::disconnect(flags, &daemon.engine()).await,
         Command::Create(flags) => create::run(flags, daemon).await,
@@ -36,6 +41,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
         Command::Ls(flags) => ls::run(flags, daemon).await,
         Command::Prune(flags) => prune::run(flags, daemon).await,
         Command::Rm(flags) => rm::run(flags, daemon).await,
+        Command::Update(flags) => update::run(flags, daemon).await,
     }
 }
 

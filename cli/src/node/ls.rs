@@ -51,7 +51,19 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         nodes.clear();
     }
     nodes.sort_by_cached_key(|node| (natural(&hostname(node)), node.id.clone()));
-    let rows: Vec<_> = nodes.iter().map(|node| row(node, &own)).collect();
+    let root = daemon.cluster().await?.root_ca.unwrap_or_default();
+    let newest = root.next.map_or(root.digest, |next| next.digest);
+    let tls = |node: &Node| {
+        if node.roots()[0] == newest {
+            "Ready"
+        } else {
+            "Needs Rotation"
+        }
+    };
+    let rows: Vec<_> = nodes
+        .iter()
+        .map(|node| row(node, &own).with("TLSStatus", tls(node).into()))
+        .collect();
     list::show(&flags.format, COLUMNS, &rows)
 }
 
@@ -91,7 +103,6 @@ fn row(node: &Node, own: &str) -> Row {
     ])
     .with("Self", Value::Bool(node.id == own))
     .with("Status", capital(json::node_state(status.state())).into())
-    .with("TLSStatus", "Ready".into())
     .with_labels(spec.annotations.unwrap_or_default().labels)
 }
 

@@ -1,5 +1,7 @@
 //! `swarm node …`
 
+mod address;
+mod drain;
 mod inspect;
 mod ls;
 mod promote;
@@ -7,6 +9,7 @@ mod ps;
 mod rm;
 mod update;
 
+pub use drain::wait_until_gone;
 pub use update::availability;
 
 use swarm_proto::v1::{GetNodeRequest, Node, NodeSpec, UpdateNodeRequest};
@@ -20,6 +23,7 @@ use crate::failure::Result;
 pub enum Command {
     /// Demote one or more nodes from manager in the swarm
     Demote(promote::Nodes),
+    Drain(drain::Drain),
     Inspect(inspect::Inspect),
     #[command(alias = "list")]
     Ls(ls::Ls),
@@ -28,6 +32,7 @@ pub enum Command {
     Ps(ps::Ps),
     #[command(alias = "remove")]
     Rm(rm::Rm),
+    SetAddress(address::SetAddress),
     Update(update::Update),
 }
 
@@ -35,6 +40,8 @@ pub enum Command {
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Demote(nodes) => promote::demote(nodes, daemon).await,
+        Command::Drain(flags) => drain::run(flags, daemon).await,
+        Command::SetAddress(flags) => address::run(flags, daemon).await,
         Command::Inspect(flags) => inspect::run(flags, daemon).await,
         Command::Ls(flags) => ls::run(flags, daemon).await,
         Command::Promote(nodes) => promote::promote(nodes, daemon).await,
@@ -48,7 +55,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 const ATTEMPTS: u32 = 5;
 
 /// A node by reference; "self" is the node that is spoken to.
-async fn get(daemon: &Daemon, reference: &str) -> Result<Node> {
+pub async fn get(daemon: &Daemon, reference: &str) -> Result<Node> {
     let reference = match reference {
         "self" => daemon.info().await?.node_id,
         other => other.to_owned(),
@@ -59,7 +66,7 @@ async fn get(daemon: &Daemon, reference: &str) -> Result<Node> {
 
 /// Reads a node, makes its new spec, writes it; again when somebody else was
 /// faster. No new spec: nothing is written.
-async fn change(
+pub async fn change(
     daemon: &Daemon,
     reference: &str,
     new: impl Fn(&NodeSpec) -> std::result::Result<Option<NodeSpec>, String>,

@@ -58,6 +58,7 @@ fn changed(old: &NodeSpec, flags: &Update) -> std::result::Result<NodeSpec, Stri
     let mut spec = old.clone();
     if let Some(text) = &flags.availability {
         spec.availability = availability(text)?.into();
+        spec.rolling_drain = false;
     }
     if let Some(text) = &flags.role {
         spec.desired_role = role(text)?.into();

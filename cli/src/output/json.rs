@@ -8,7 +8,7 @@ use swarm_proto::v1::{
     FileReference, FileSpec, HealthConfig, HostOptions, LocalNetwork, Meta, Mount, MountType,
     Network, NetworkDetail, Node, NodeAvailability, NodeRole, NodeState, Overlap, Placement,
     Platform, PortConfig, PublishMode, Reachability, Resources, RestartCondition, RestartPolicy,
-    Service, ServiceSpec, TakenPort, TaskSpec, UpdateConfig, UpdateOrder, UpdateState,
+    Service, ServiceSpec, TakenPort, TaskSpec, UpdateConfig, UpdateOrder, UpdateState, Usage,
     placement_preference, service_mode,
 };
 
@@ -284,7 +284,11 @@ pub fn service_spec(spec: &ServiceSpec) -> Value {
     let mode = match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
         Some(service_mode::Mode::Global(_)) => json!({"Global": {}}),
         Some(service_mode::Mode::Replicated(mode)) => {
-            json!({"Replicated": {"Replicas": mode.replicas.unwrap_or(1)}})
+            let mut shown = json!({"Replicas": mode.replicas.unwrap_or(1)});
+            if let Some(range) = mode.autoscale {
+                shown["Autoscale"] = json!({"Min": range.min, "Max": range.max, "Target": usage(range.target), "DownDelay": nanos(range.down_delay.as_ref())});
+            }
+            json!({"Replicated": shown})
         }
         Some(service_mode::Mode::ReplicatedJob(job)) => {
             json!({"ReplicatedJob": {"MaxConcurrent": job.at_once(), "TotalCompletions": job.total()}})
@@ -337,6 +341,11 @@ pub fn service_spec(spec: &ServiceSpec) -> Value {
         .done()
 }
 
+fn usage(usage: Option<Usage>) -> Value {
+    let [cpus, memory, requests] = usage.unwrap_or_default().parts();
+    json!({"NanoCPUs": cpus, "MemoryBytes": memory, "Requests": requests})
+}
+
 fn update_config(config: &UpdateConfig) -> Value {
     // Through its text: `f64::from` makes 0.10000000149011612 of 0.1.
     let ratio: f64 = (config.max_failure_ratio.to_string().parse()).unwrap_or_default();
@@ -373,6 +382,17 @@ fn task_spec(spec: &TaskSpec) -> Value {
             ),
         )
         .put("Resources", requirements(spec));
+    if let Some(policy) = spec.silence {
+        let action = policy
+            .action()
+            .as_str_name()
+            .trim_start_matches("SILENCE_ACTION_")
+            .to_lowercase();
+        fields = fields.put(
+            "OnSilence",
+            json!({"Action": action, "After": nanos(policy.after.as_ref())}),
+        );
+    }
     if let Some(driver) = &spec.log_driver {
         fields = fields.put(
             "LogDriver",
@@ -683,6 +703,7 @@ fn network_fields(network: &Network) -> Fields {
                 .put("Subnet", pool.subnet.as_str())
                 .some("IPRange", pool.ip_range.as_str())
                 .put("Gateway", pool.gateway.as_str())
+                .some("AuxiliaryAddresses", json!(pool.auxiliary_addresses))
                 .done()
         })
         .collect();
@@ -696,11 +717,6 @@ fn network_fields(network: &Network) -> Fields {
         "com.docker.network.driver.overlay.vxlanid_list".to_owned(),
         vnis.join(","),
     );
-    let v6 = network
-        .subnets
-        .iter()
-        .filter_map(|subnet| subnet.pool.as_ref())
-        .any(|pool| pool.subnet.contains(':'));
     let created = network.meta.as_ref().and_then(|meta| meta.created_at);
     Fields::new()
         .put("Name", annotations.name)
@@ -708,19 +724,23 @@ fn network_fields(network: &Network) -> Fields {
         .put("Created", rfc3339(created.as_ref()))
         .put("Scope", "swarm")
         .put("Driver", spec.driver)
-        .put("EnableIPv4", true)
-        .put("EnableIPv6", v6)
+        .put("EnableIPv4", !spec.no_ipv4)
+        .put("EnableIPv6", spec.ipv6)
         .put(
             "IPAM",
             json!({"Driver": "default", "Options": null, "Config": pools}),
         )
         .put("Internal", spec.internal)
         .put("Attachable", spec.attachable)
-        .put("Ingress", false)
+        .put("Ingress", spec.ingress)
         .put("ConfigFrom", json!({"Network": ""}))
         .put("ConfigOnly", false)
         .put("Containers", json!({}))
         .put("Options", json!(options))
+        .some(
+            "Policy",
+            spec.policy.map(|policy| json!({"Allow": policy.allow})),
+        )
         .put("Labels", json!(annotations.labels))
 }
 
@@ -751,63 +771,4 @@ pub fn local_network(local: &LocalNetwork) -> Value {
 }
 
 #[cfg(test)]
-mod tests {
-    use swarm_proto::v1::{Annotations, ReplicatedMode, ServiceMode, Version};
-
-    use super::*;
-
-    #[test]
-    fn a_ratio_is_shown_as_it_was_given() {
-        let config = UpdateConfig {
-            max_failure_ratio: 0.1,
-            ..UpdateConfig::default()
-        };
-        let shown = serde_json::to_string(&update_config(&config)).unwrap();
-        assert!(shown.contains(r#""MaxFailureRatio":0.1,"#), "{shown}");
-    }
-
-    #[test]
-    fn a_service_has_docker_s_keys_in_docker_s_order() {
-        let object = Service {
-            id: "s1".to_owned(),
-            meta: Some(Meta {
-                version: Some(Version { index: 7 }),
-                created_at: Some(Timestamp {
-                    seconds: 1_000_000_000,
-                    nanos: 500_000_000,
-                }),
-                updated_at: None,
-            }),
-            spec: Some(ServiceSpec {
-                annotations: Some(Annotations {
-                    name: "web".to_owned(),
-                    ..Annotations::default()
-                }),
-                mode: Some(ServiceMode {
-                    mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
-                        replicas: Some(2),
-                    })),
-                }),
-                ..ServiceSpec::default()
-            }),
-            ..Service::default()
-        };
-        let value = service(&object);
-        let keys: Vec<_> = value.as_object().unwrap().keys().cloned().collect();
-        assert_eq!(
-            keys,
-            [
-                "ID",
-                "Version",
-                "CreatedAt",
-                "UpdatedAt",
-                "Spec",
-                "Endpoint"
-            ]
-        );
-        assert_eq!(value["Version"]["Index"], 7);
-        assert_eq!(value["CreatedAt"], "2001-09-09T01:46:40.5Z");
-        assert_eq!(value["Spec"]["Mode"]["Replicated"]["Replicas"], 2);
-        assert_eq!(value["Spec"]["EndpointSpec"]["Mode"], "vip");
-    }
-}
+mod tests;

@@ -4,21 +4,23 @@ use std::time::Duration;
 
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::v1::{
-    ContainerSpec, EndpointMode, FailureAction, HealthConfig, ReplicatedMode, RestartCondition,
-    ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, service_mode,
+    ContainerSpec, EndpointMode, FailureAction, HealthConfig, RestartCondition, ServiceSpec,
+    TaskSpec, UpdateConfig, UpdateOrder, service_mode,
 };
 
 use super::flags::{self, Common, GoingBack, Health, Replacing};
-use super::{host, host_flags};
+use super::{host, host_flags, load};
 
 pub(super) const NOT_REPLICATED: &str = "can only be used with replicated or replicated-job mode";
 
 /// What `create` and `update` set in the same way.
 pub(super) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<(), String> {
-    if let Some(replicas) = flags.replicas.filter(|_| !is_replicated_job(spec)) {
+    let fixed = flags.replicas.and_then(load::Replicas::fixed);
+    if let Some(replicas) = fixed.filter(|_| !is_replicated_job(spec)) {
         set_replicas(spec, replicas).map_err(|()| format!("replicas {NOT_REPLICATED}"))?;
     }
-    host::set(spec, &flags.of_host, flags.replicas)?;
+    host::set(spec, &flags.of_host, fixed)?;
+    load::set(spec, &flags.load, flags.replicas)?;
     if let Some(mode) = &flags.endpoint_mode {
         let mode = match mode.as_str() {
             "vip" => EndpointMode::Vip,
@@ -279,11 +281,7 @@ pub fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<(), ()> {
     if is_replicated_job(spec) {
         return host::set(spec, &host_flags::Host::default(), Some(replicas)).map_err(drop);
     }
-    spec.mode = Some(ServiceMode {
-        mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
-            replicas: Some(replicas),
-        })),
-    });
+    spec.replicate(replicas, None);
     Ok(())
 }
 

@@ -105,6 +105,13 @@ fn pretty(service: &Service, networks: &[String]) -> String {
             out.put("Service Mode", "Replicated");
             let replicas = common::replicas(&spec).unwrap_or(1);
             out.indented("Replicas", &replicas.to_string());
+            if let Some(range) = spec.autoscale() {
+                out.indented("Range", &format!("{}..{}", range.min, range.max));
+                out.indented(
+                    "Target",
+                    &super::load::show_target(range.target.unwrap_or_default()),
+                );
+            }
         }
     }
     if let Some(schedule) = &spec.schedule {

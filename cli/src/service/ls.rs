@@ -64,6 +64,9 @@ fn row(service: &Service, whole: bool) -> Row {
     let task = spec.task.clone().unwrap_or_default();
     let status = service.status.unwrap_or_default();
     let mut replicas = format!("{}/{}", status.running_tasks, status.desired_tasks);
+    if let Some(range) = spec.autoscale() {
+        replicas.push_str(&format!(" ({}..{})", range.min, range.max));
+    }
     let most = task.placement.as_ref();
     let most = most.map_or(0, |placement| placement.max_replicas);
     if most > 0 {

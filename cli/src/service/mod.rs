@@ -9,6 +9,7 @@ pub(crate) mod host;
 mod host_flags;
 pub(crate) mod image;
 mod inspect;
+pub mod load;
 mod logs;
 pub(crate) mod ls;
 pub(crate) mod progress;

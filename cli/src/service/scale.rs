@@ -22,7 +22,12 @@ pub(crate) fn parse(text: &str) -> std::result::Result<(String, u64), String> {
         format!("invalid scale specifier '{text}'. Expected format is <service>=<replicas>")
     })?;
     let replicas = replicas.parse().map_err(|_| {
-        format!("{name}: invalid replicas value {replicas}: it must be a whole number")
+        let hint = if replicas.contains("..") {
+            "; `service update --replicas` takes a range"
+        } else {
+            ""
+        };
+        format!("{name}: invalid replicas value {replicas}: it must be a whole number{hint}")
     })?;
     Ok((name.to_owned(), replicas))
 }

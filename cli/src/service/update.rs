@@ -15,7 +15,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         return rollback::run(going_back(flags)?, daemon).await;
     }
     // The spec names networks by ID.
-    let others = |name: &&mut String| *name != "host";
+    let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
     for name in flags.network_rm.iter_mut().filter(others) {
         let request = GetNetworkRequest {
             r#ref: name.clone(),
@@ -108,7 +108,7 @@ mod tests {
         flags.common.detach = true;
         let rollback = going_back(flags.clone()).unwrap();
         assert!(rollback.detach && rollback.service == "web");
-        flags.common.replicas = Some(3);
+        flags.common.replicas = "3".parse().ok();
         assert!(going_back(flags).unwrap_err().contains("--rollback"));
     }
 }

@@ -585,15 +585,11 @@ fn networking(
 pub fn endpoint(network: &str, given: Endpoint) -> Result<ContainerEndpoint, Refusal> {
     let ipam = given.ipam_config.unwrap_or_default();
     absent("--link-local-ip", &ipam.link_local_ips)?;
-    if !ipam.ipv6_address.is_empty() {
-        return Err(Refusal::unsupported(
-            "--ip6 is not supported by this engine",
-        ));
-    }
     Ok(ContainerEndpoint {
         network_id: network.to_owned(),
         aliases: given.aliases,
         wanted_address: ipam.ipv4_address,
+        wanted_address6: ipam.ipv6_address,
         wanted_mac: given.mac_address,
         driver_opts: given.driver_opts,
         links: given.links,

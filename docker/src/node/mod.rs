@@ -70,8 +70,8 @@ fn with_tag(image: &str) -> String {
 /// This process has none: it serves the cluster only.
 pub fn containers(api: &Api) -> Result<&Containers, Refusal> {
     api.containers().ok_or_else(|| {
-        Refusal::unsupported(
-            "containers of one's own are not supported by this engine: use docker service create",
+        Refusal::new(http::StatusCode::FORBIDDEN,
+            "permission denied: a node's own containers and networks need the role admin; use services and overlay networks",
         )
     })
 }

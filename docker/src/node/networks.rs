@@ -9,7 +9,7 @@ use swarm_proto::v1::{BridgeNetwork, IpamPool};
 
 use super::create::endpoint;
 use super::input::Connect;
-use super::show::{endpoint_id, mac_address};
+use super::show::{addresses, endpoint_id, mac_address};
 use crate::answer::{Refusal, Reply, empty};
 use crate::call::{Call, read};
 use crate::fields::{Fields, time};
@@ -23,12 +23,13 @@ pub fn members(containers: &[ContainerView], network: &[&str]) -> Map<String, Va
             .filter(|endpoint| !endpoint.address.is_empty())
             .filter(|endpoint| network.contains(&endpoint.network_id.as_str()));
         let here = here.next()?;
+        let [ipv4, ipv6] = addresses(here);
         let shown = json!({
             "Name": container.container.name,
             "EndpointID": endpoint_id(container, &here.network_id),
             "MacAddress": mac_address(here),
-            "IPv4Address": here.address,
-            "IPv6Address": "",
+            "IPv4Address": ipv4,
+            "IPv6Address": ipv6,
         });
         Some((container.docker_id.clone(), shown))
     });

@@ -110,15 +110,30 @@ pub fn mac_address(endpoint: &ContainerEndpoint) -> String {
     }
 }
 
+/// Its IPv4 and its IPv6 address, with prefix lengths; empty if it has none.
+pub fn addresses(endpoint: &ContainerEndpoint) -> [&str; 2] {
+    match endpoint.address.contains(':') {
+        true => ["", &endpoint.address],
+        false => [&endpoint.address, &endpoint.address6],
+    }
+}
+
 fn endpoint_settings(view: &ContainerView, endpoint: &ContainerEndpoint, gateway: &str) -> Value {
-    let (address, prefix) = (endpoint.address.split_once('/')).unwrap_or((&endpoint.address, "0"));
-    let prefix: u32 = prefix.parse().unwrap_or_default();
-    let (v4, v6) = match address.contains(':') {
-        true => (("", 0), (address, prefix)),
-        false => ((address, prefix), ("", 0)),
-    };
-    let wanted = (!endpoint.wanted_address.is_empty())
-        .then(|| json!({"IPv4Address": endpoint.wanted_address}));
+    let address = &endpoint.address;
+    let [v4, v6] = addresses(endpoint).map(|address| {
+        let (address, prefix) = address.split_once('/').unwrap_or((address, "0"));
+        (address, prefix.parse::<u32>().unwrap_or_default())
+    });
+    let wanted = [
+        ("IPv4Address", &endpoint.wanted_address),
+        ("IPv6Address", &endpoint.wanted_address6),
+    ];
+    let wanted: Value = wanted
+        .into_iter()
+        .filter(|(_, address)| !address.is_empty())
+        .map(|(key, address)| (key, address.as_str()))
+        .collect();
+    let wanted = (wanted != json!({})).then_some(wanted);
     let short = view.docker_id.get(..12).unwrap_or(&view.docker_id);
     let mut dns_names = vec![view.container.name.clone()];
     dns_names.extend(endpoint.aliases.iter().cloned());

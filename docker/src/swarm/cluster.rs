@@ -3,14 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use swarm_identity::RootDigest;
+use swarm_identity::cert::subject_and_key;
 use swarm_proto::defaults;
 use swarm_proto::v1::{
-    Cluster, ClusterSpec, GetClusterRequest, GetJoinTokensRequest, GetNodeRequest, InfoRequest,
-    InitRequest, JoinClusterRequest, LeaveClusterRequest, Node, NodeRole, NodeState,
-    RotateJoinTokenRequest, UpdateClusterRequest,
+    Cluster, ClusterSpec, GetClusterRequest, GetJoinTokensRequest, GetNodeRequest,
+    GetUnlockKeyRequest, InfoRequest, InitRequest, JoinClusterRequest, LeaveClusterRequest,
+    LocalState, Node, NodeAddresses, NodeRole, NodeState, RecoverRequest, RootCa,
+    RotateJoinTokenRequest, RotateRootRequest, UnlockRequest, UpdateClusterRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
@@ -18,7 +23,7 @@ use tonic::{Code, Status};
 use super::extra::{self, asks_nothing};
 use super::{availability, write};
 use crate::Api;
-use crate::answer::{Refusal, Reply, empty, json, ok};
+use crate::answer::{Refusal, Reply, empty, ok};
 use crate::call::{Call, read};
 use crate::fields::{Fields, nanos, span};
 
@@ -78,12 +83,7 @@ inputs! {
         signing_ca_key: String,
     }
     Encryption { auto_lock_managers: bool, }
-}
-
-fn no_autolock() -> Refusal {
-    Refusal::unsupported(
-        "autolock is not supported by this engine: keys of managers are files that only root reads",
-    )
+    Unlock { unlock_key: String, }
 }
 
 /// Docker answers so when a node is where it should not be to do this.
@@ -101,25 +101,32 @@ fn of_place(status: Status) -> Refusal {
 }
 
 /// The spec in our form. What it leaves out, or has as 0, becomes the default. What it says beyond is kept, and told back.
-fn cluster_spec(mut given: Value) -> Result<ClusterSpec, Refusal> {
-    let mut spec = converted(read(given.clone())?)?;
-    // Refused unless it says nothing.
+/// Also returns the root that it brings, which is kept nowhere here.
+fn cluster_spec(mut given: Value) -> Result<(ClusterSpec, RotateRootRequest), Refusal> {
+    let read: Spec = read(given.clone())?;
+    let root = RotateRootRequest {
+        cert_pem: read.ca_config.signing_ca_cert.clone().into(),
+        key_pem: read.ca_config.signing_ca_key.clone().into(),
+    };
+    let mut spec = converted(read)?;
     if let Some(given) = given.as_object_mut() {
         given.retain(|key, _| !key.eq_ignore_ascii_case("EncryptionConfig"));
+        for (_, part) in given
+            .iter_mut()
+            .filter(|(key, _)| key.eq_ignore_ascii_case("CAConfig"))
+        {
+            if let Some(part) = part.as_object_mut() {
+                part.retain(|key, _| !key.to_ascii_lowercase().starts_with("signingca"));
+            }
+        }
     }
     spec.docker_extra = extra::beyond(&given, &told(&spec));
-    Ok(spec)
+    Ok((spec, root))
 }
 
 fn converted(spec: Spec) -> Result<ClusterSpec, Refusal> {
-    if spec.encryption_config.auto_lock_managers {
-        return Err(no_autolock());
-    }
     let ca = &spec.ca_config;
-    if !(ca.external_cas.is_empty()
-        && ca.signing_ca_cert.is_empty()
-        && ca.signing_ca_key.is_empty())
-    {
+    if !ca.external_cas.is_empty() {
         return Err(Refusal::unsupported(
             "certificates of another CA are not supported by this engine",
         ));
@@ -143,23 +150,25 @@ fn converted(spec: Spec) -> Result<ClusterSpec, Refusal> {
         node_cert_expiry: given(ca.node_cert_expiry),
         snapshot_interval: (spec.raft.snapshot_interval != 0)
             .then_some(spec.raft.snapshot_interval),
-        allowed: Vec::new(),
-        docker_extra: String::new(),
+        autolock: spec.encryption_config.auto_lock_managers,
+        ..ClusterSpec::default()
     })
 }
 
 /// `swarm init`
 pub async fn init(mut call: Call) -> Reply {
     let given: Init = call.json().await?;
-    if given.force_new_cluster {
+    let info = call.api.local().info(InfoRequest {}).await?.into_inner();
+    if given.force_new_cluster && info.state() != LocalState::Inactive {
+        return force_new_cluster(&call.api, given, info.node_id).await;
+    }
+    let (mut spec, root) = cluster_spec(given.spec)?;
+    if root != RotateRootRequest::default() {
         return Err(Refusal::unsupported(
-            "ForceNewCluster is not supported by this engine: docs/managers.md says how a quorum comes back",
+            "a new swarm has a root of its own: `docker swarm ca --rotate` gives it yours",
         ));
     }
-    if given.auto_lock_managers {
-        return Err(no_autolock());
-    }
-    let spec = cluster_spec(given.spec)?;
+    spec.autolock |= given.auto_lock_managers;
     let request = InitRequest {
         advertise_addr: given.advertise_addr,
         listen_addr: given.listen_addr,
@@ -170,6 +179,7 @@ pub async fn init(mut call: Call) -> Reply {
         node_cert_expiry: spec.node_cert_expiry,
         heartbeat_period: spec.heartbeat_period,
         data_path_port: given.data_path_port,
+        autolock: spec.autolock,
     };
     let api = call.api.clone();
     let made = api.local().init(request).await.map_err(of_place)?;
@@ -185,6 +195,47 @@ pub async fn init(mut call: Call) -> Reply {
     };
     if cluster.spec != update.spec {
         (api.control().update_cluster(update).await).map_err(Refusal::of_write)?;
+    }
+    ok(&Value::from(node_id))
+}
+
+/// `swarm init --force-new-cluster`
+async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> Reply {
+    if given.data_path_port != 0 || !given.default_addr_pool.is_empty() {
+        return Err(Refusal::bad(
+            "a recovered swarm keeps its data path port and its address pools: leave them out",
+        ));
+    }
+    let addresses = Some(NodeAddresses {
+        advertise_addr: given.advertise_addr,
+        listen_addr: given.listen_addr,
+        data_path_addr: given.data_path_addr,
+    });
+    api.recovery()
+        .recover(RecoverRequest {
+            addresses,
+            force: true,
+        })
+        .await
+        .map_err(of_place)?;
+    ready(api, &node_id).await?;
+    if given.auto_lock_managers {
+        let cluster = api
+            .control()
+            .get_cluster(GetClusterRequest {})
+            .await?
+            .into_inner();
+        let update = UpdateClusterRequest {
+            version: cluster.version(),
+            spec: cluster.spec.map(|spec| ClusterSpec {
+                autolock: true,
+                ..spec
+            }),
+        };
+        api.control()
+            .update_cluster(update)
+            .await
+            .map_err(Refusal::of_write)?;
     }
     ok(&Value::from(node_id))
 }
@@ -272,7 +323,7 @@ fn told(spec: &ClusterSpec) -> Value {
         "Dispatcher": {"HeartbeatPeriod": or_default(spec.heartbeat_period, defaults::HEARTBEAT)},
         "CAConfig": {"NodeCertExpiry": or_default(spec.node_cert_expiry, defaults::NODE_CERT_LIFE)},
         "TaskDefaults": {},
-        "EncryptionConfig": {"AutoLockManagers": false},
+        "EncryptionConfig": {"AutoLockManagers": spec.autolock},
     })
 }
 
@@ -290,15 +341,49 @@ fn whole(spec: &ClusterSpec) -> Value {
     whole
 }
 
+/// Who has issued a certificate and whom its holder trusts, by their digests. Clients follow a rotation by it.
+pub(super) fn tls_info(root: &RootCa, [issuer, trusted]: [&str; 2]) -> Value {
+    let find = |digest: &str| {
+        let others = root
+            .next
+            .iter()
+            .map(|next| &next.cert_pem)
+            .chain(root.former.iter().map(|former| &former.cert_pem));
+        [&root.cert_pem]
+            .into_iter()
+            .chain(others)
+            .find(|pem| RootDigest::of_pem(pem).is_ok_and(|own| own.to_string() == digest))
+    };
+    let [subject, key] = find(issuer)
+        .and_then(|pem| subject_and_key(pem).ok())
+        .unwrap_or_default();
+    Fields::new()
+        .some(
+            "TrustRoot",
+            find(trusted)
+                .map(|pem| String::from_utf8_lossy(pem).into_owned())
+                .unwrap_or_default(),
+        )
+        .some("CertIssuerSubject", STANDARD.encode(subject))
+        .some("CertIssuerPublicKey", STANDARD.encode(key))
+        .into()
+}
+
 fn fields(cluster: &Cluster) -> Fields {
     let root = cluster.root_ca.clone().unwrap_or_default();
     write::head(&cluster.id, cluster.meta.as_ref())
         .put("Spec", whole(&cluster.spec.clone().unwrap_or_default()))
         .put(
             "TLSInfo",
-            json!({"TrustRoot": String::from_utf8_lossy(&root.cert_pem)}),
+            tls_info(
+                &root,
+                [
+                    root.next.as_ref().map_or(&root.digest, |next| &next.digest),
+                    &root.digest,
+                ],
+            ),
         )
-        .put("RootRotationInProgress", false)
+        .put("RootRotationInProgress", root.next.is_some())
         .put("DefaultAddrPool", json!(cluster.default_addr_pool))
         .put("SubnetSize", cluster.subnet_size)
         .put("DataPathPort", cluster.data_path_port)
@@ -308,21 +393,19 @@ fn fields(cluster: &Cluster) -> Fields {
 pub async fn inspect(call: Call) -> Reply {
     let mut control = call.api.control();
     let cluster = control.get_cluster(GetClusterRequest {}).await?;
-    let tokens = control.get_join_tokens(GetJoinTokensRequest {}).await?;
-    let tokens = tokens.into_inner();
+    let tokens = match control.get_join_tokens(GetJoinTokensRequest {}).await {
+        // Tools that only look ask for the cluster too.
+        Err(status) if status.code() == Code::PermissionDenied => Default::default(),
+        tokens => tokens?.into_inner(),
+    };
     let tokens = json!({"Worker": tokens.worker, "Manager": tokens.manager});
     ok(&fields(cluster.get_ref()).put("JoinTokens", tokens).into())
 }
 
-/// `swarm update`, and `swarm join-token --rotate`
+/// `swarm update`, and `--rotate` of `swarm ca`, `join-token` and `unlock-key`
 pub async fn update(mut call: Call) -> Reply {
-    let mut spec = cluster_spec(call.value().await?)?;
+    let (mut spec, root) = cluster_spec(call.value().await?)?;
     let version = call.query.object_version("swarm")?;
-    if call.query.flag("rotateManagerUnlockKey") {
-        return Err(Refusal::unsupported(
-            "autolock is not supported by this engine: there is no unlock key to rotate",
-        ));
-    }
     let mut control = call.api.control();
     // Docker's clients do not know what services are allowed.
     let old = control
@@ -331,11 +414,10 @@ pub async fn update(mut call: Call) -> Reply {
         .into_inner();
     let old = old.spec.unwrap_or_default();
     let rotation = |spec: &ClusterSpec| whole(spec)["CAConfig"]["ForceRotate"].clone();
-    if !asks_nothing(&rotation(&spec)) && rotation(&spec) != rotation(&old) {
-        return Err(Refusal::unsupported(
-            "rotating the root certificate is not supported by this engine",
-        ));
-    }
+    let rotates = root != RotateRootRequest::default()
+        || (!asks_nothing(&rotation(&spec)) && rotation(&spec) != rotation(&old));
+    let rotates_key = spec.autolock && call.query.flag("rotateManagerUnlockKey");
+    spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
     // While managers are upgraded one by one, it must still be possible to change the rest.
     let info = call.api.local().info(InfoRequest {}).await?.into_inner();
@@ -347,6 +429,15 @@ pub async fn update(mut call: Call) -> Reply {
         spec: Some(spec),
     };
     (control.update_cluster(update).await).map_err(Refusal::of_write)?;
+    if rotates {
+        control.rotate_root(root).await.map_err(Refusal::of_write)?;
+    }
+    if rotates_key {
+        control
+            .get_unlock_key(GetUnlockKeyRequest { rotate: true })
+            .await
+            .map_err(Refusal::of_write)?;
+    }
     for (flag, role) in [
         ("rotateWorkerToken", NodeRole::Worker),
         ("rotateManagerToken", NodeRole::Manager),
@@ -362,16 +453,24 @@ pub async fn update(mut call: Call) -> Reply {
     Ok(empty(StatusCode::OK))
 }
 
-/// `swarm unlock-key`: there is none, as without autolock.
+/// `swarm unlock-key`
 pub async fn unlock_key(call: Call) -> Reply {
-    call.api.control().get_cluster(GetClusterRequest {}).await?;
-    ok(&json!({"UnlockKey": ""}))
+    let found = call
+        .api
+        .control()
+        .get_unlock_key(GetUnlockKeyRequest::default())
+        .await?;
+    ok(&json!({"UnlockKey": found.into_inner().key}))
 }
 
 /// `swarm unlock`
-pub async fn unlock(_: Call) -> Reply {
-    Ok(json(
-        StatusCode::CONFLICT,
-        &json!({"message": "swarm is not locked"}),
-    ))
+pub async fn unlock(mut call: Call) -> Reply {
+    let Unlock { unlock_key: key } = call.json().await?;
+    match call.api.recovery().unlock(UnlockRequest { key }).await {
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(Refusal::new(StatusCode::CONFLICT, status.message()))
+        }
+        Err(status) => Err(status.into()),
+        Ok(_) => Ok(empty(StatusCode::OK)),
+    }
 }

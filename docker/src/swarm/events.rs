@@ -537,6 +537,7 @@ mod tests {
                 mode: Some(ServiceMode {
                     mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                         replicas: Some(replicas),
+                        autoscale: None,
                     })),
                 }),
                 ..ServiceSpec::default()

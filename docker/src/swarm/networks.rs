@@ -34,7 +34,8 @@ fn pools(pools: impl Iterator<Item = IpamPool>) -> Value {
             Fields::new()
                 .some("Subnet", pool.subnet)
                 .some("IPRange", pool.ip_range)
-                .some("Gateway", pool.gateway),
+                .some("Gateway", pool.gateway)
+                .some("AuxiliaryAddresses", json!(pool.auxiliary_addresses)),
         )
     });
     shown.collect()
@@ -66,9 +67,6 @@ fn shown(detail: &NetworkDetail, verbose: bool) -> Value {
         "" => "default",
         driver => driver,
     };
-    let v6 = (network.subnets.iter())
-        .filter_map(|subnet| subnet.pool.as_ref())
-        .any(|pool| pool.subnet.contains(':'));
     let peers = detail.peers.iter();
     let peers = peers.map(|peer| json!({"Name": peer.hostname, "IP": peer.addr}));
     let services = detail.services.iter().map(|service| {
@@ -102,8 +100,8 @@ fn shown(detail: &NetworkDetail, verbose: bool) -> Value {
         .put("Created", time(created.as_ref()))
         .put("Scope", "swarm")
         .put("Driver", spec.driver)
-        .put("EnableIPv4", true)
-        .put("EnableIPv6", v6)
+        .put("EnableIPv4", !spec.no_ipv4)
+        .put("EnableIPv6", spec.ipv6)
         .put(
             "IPAM",
             json!({"Driver": driver, "Options": null, "Config": subnets(&network)}),
@@ -415,10 +413,16 @@ fn checked(given: Create, scope: &str) -> Result<NetworkSpec, Refusal> {
             .config_from
             .is_some_and(|from| !from.network.is_empty())
     {
-        return unsupported("a network of configuration only");
+        return unsupported(
+            "a network of configuration only (give --subnet and -o parent to the macvlan network itself: the cluster gives out its addresses)",
+        );
     }
-    if given.enable_ipv6 == Some(true) || given.enable_ipv4 == Some(false) {
-        return unsupported("a network with IPv6");
+    let (ipv6, no_ipv4) = (
+        given.enable_ipv6 == Some(true),
+        given.enable_ipv4 == Some(false),
+    );
+    if scope != "swarm" && (ipv6 || no_ipv4) {
+        return unsupported("IPv6 on a bridge of one node (networks of the scope swarm have it)");
     }
     // The one that there is knows no options: of a bridge they are kept for whoever has given them.
     if !matches!(given.ipam.driver.as_str(), "" | "default")
@@ -432,18 +436,12 @@ fn checked(given: Create, scope: &str) -> Result<NetworkSpec, Refusal> {
             given.driver, given.scope
         )));
     }
-    let pools = given.ipam.config.into_iter().map(|config| {
-        if scope == "swarm" && !config.auxiliary_addresses.is_empty() {
-            return unsupported("an auxiliary address of a network of the cluster");
-        }
-        Ok(IpamPool {
-            auxiliary_addresses: config.auxiliary_addresses,
-            subnet: config.subnet,
-            ip_range: config.ip_range,
-            gateway: config.gateway,
-        })
+    let pools = given.ipam.config.into_iter().map(|config| IpamPool {
+        auxiliary_addresses: config.auxiliary_addresses,
+        subnet: config.subnet,
+        ip_range: config.ip_range,
+        gateway: config.gateway,
     });
-    let configs: Result<Vec<_>, _> = pools.collect();
     Ok(NetworkSpec {
         annotations: Some(Annotations {
             name: given.name,
@@ -455,9 +453,12 @@ fn checked(given: Create, scope: &str) -> Result<NetworkSpec, Refusal> {
         attachable: given.attachable,
         ipam: Some(IpamOptions {
             driver: given.ipam.driver,
-            configs: configs?,
+            configs: pools.collect(),
         }),
         ingress: given.ingress,
+        ipv6,
+        no_ipv4,
+        policy: None,
     })
 }
 
@@ -497,7 +498,7 @@ pub async fn create(mut call: Call) -> Reply {
 /// # Errors
 /// It cannot be made, or its name is taken.
 pub async fn made(call: &Call, given: Value) -> Reply {
-    let given: Create = read(given)?;
+    let mut given: Create = read(given)?;
     if PREDEFINED.contains(&given.name.as_str()) {
         return Err(Refusal::new(
             StatusCode::FORBIDDEN,
@@ -516,6 +517,9 @@ pub async fn made(call: &Call, given: Value) -> Reply {
     }
     match given.driver.as_str() {
         "overlay" => {}
+        // Without a scope it is meant for people's own containers.
+        "macvlan" => given.attachable |= given.scope.is_empty(),
+        "" | "bridge" if given.scope == "swarm" => "bridge".clone_into(&mut given.driver),
         "" | "bridge" => return create_bridge(call, given).await,
         driver => {
             return Err(Refusal::missing(format!(
@@ -674,7 +678,6 @@ mod tests {
             let given = crate::call::read(value).unwrap();
             checked(given, "swarm").unwrap_err().message
         };
-        assert!(refused(json!({"EnableIPv6": true})).contains("IPv6"));
         assert!(refused(json!({"IPAM": {"Driver": "mine"}})).contains("IPAM"));
         assert!(refused(json!({"ConfigOnly": true})).contains("configuration"));
         // As the command line sends it.

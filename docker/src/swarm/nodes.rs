@@ -46,15 +46,14 @@ pub fn state_word(state: NodeState) -> &'static str {
     }
 }
 
-/// A node. With the cluster, also whom it trusts.
-fn shown(node: &Node, cluster: Option<&Cluster>) -> Value {
+/// A node of this cluster.
+fn shown(node: &Node, cluster: &Cluster) -> Value {
     let spec = node.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let resources = description.resources.unwrap_or_default();
-    let root = cluster.and_then(|cluster| cluster.root_ca.as_ref());
-    let trusted = root.filter(|root| root.digest == description.trust_root_digest);
+    let root = cluster.root_ca.as_ref();
     let logs = log_drivers().into_iter().map(|name| ("Log", name));
     let others = [
         ("Network", "bridge"),
@@ -82,7 +81,7 @@ fn shown(node: &Node, cluster: Option<&Cluster>) -> Value {
             .put("Reachability", reachability)
             .put("Addr", manager.addr.as_str())
     });
-    let trust = trusted.map(|root| json!({"TrustRoot": String::from_utf8_lossy(&root.cert_pem)}));
+    let trust = root.map(|root| super::cluster::tls_info(root, node.roots()));
     write::head(&node.id, node.meta.as_ref())
         .put(
             "Spec",
@@ -150,7 +149,8 @@ pub async fn list(call: Call) -> Reply {
     if !filters.any("membership", |text| text == "accepted") {
         nodes.clear();
     }
-    let nodes = nodes.iter().map(|node| shown(node, None));
+    let cluster = call.api.control().get_cluster(GetClusterRequest {}).await?;
+    let nodes = nodes.iter().map(|node| shown(node, cluster.get_ref()));
     ok(&nodes.collect())
 }
 
@@ -160,7 +160,7 @@ pub async fn inspect(call: Call) -> Reply {
     let mut control = call.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
     let cluster = control.get_cluster(GetClusterRequest {}).await?;
-    ok(&shown(node.get_ref(), Some(cluster.get_ref())))
+    ok(&shown(node.get_ref(), cluster.get_ref()))
 }
 
 #[derive(Default, Deserialize)]
@@ -187,8 +187,15 @@ pub async fn update(mut call: Call) -> Reply {
     let r#ref = call.variable("id").to_owned();
     let mut control = call.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
+    let node = node.into_inner();
+    let (old, availability) = (
+        node.spec.unwrap_or_default(),
+        availability(&given.availability)?,
+    );
+    // Who says "drain" once more, and nothing else, means at once.
+    let is_about_labels = old.annotations.clone().unwrap_or_default().labels != given.labels;
     let request = UpdateNodeRequest {
-        node_id: node.into_inner().id,
+        node_id: node.id,
         version,
         spec: Some(NodeSpec {
             annotations: Some(Annotations {
@@ -196,7 +203,11 @@ pub async fn update(mut call: Call) -> Reply {
                 labels: given.labels,
             }),
             desired_role: role.into(),
-            availability: availability(&given.availability)?.into(),
+            availability: availability.into(),
+            rolling_drain: old.rolling_drain
+                && is_about_labels
+                && availability == NodeAvailability::Drain,
+            excused_until: old.excused_until,
         }),
     };
     (control.update_node(request).await).map_err(Refusal::of_write)?;

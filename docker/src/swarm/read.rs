@@ -99,6 +99,7 @@ fn mode(mode: Mode) -> Result<v1::ServiceMode, Refusal> {
         (_, _, Some(_)) => service_mode::Mode::GlobalJob(v1::GlobalJob {}),
         _ => service_mode::Mode::Replicated(ReplicatedMode {
             replicas: Some(mode.replicated.and_then(|mode| mode.replicas).unwrap_or(1)),
+            autoscale: None,
         }),
     };
     Ok(v1::ServiceMode { mode: Some(mode) })
@@ -135,6 +136,7 @@ fn task_spec(task: TaskSpec) -> Result<v1::TaskSpec, Refusal> {
         placement: task.placement.map(placement),
         networks,
         force_update: task.force_update,
+        silence: None,
     })
 }
 

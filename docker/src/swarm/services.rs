@@ -106,6 +106,7 @@ pub async fn update(mut call: Call) -> Reply {
     match call.query.get("rollback") {
         "" | "none" => {
             keep_addresses(&service, &mut spec);
+            keep_policies(&service, &mut spec);
             let request = UpdateServiceRequest {
                 service_id: service.id,
                 version,
@@ -147,6 +148,22 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
         if let Some(old) = old.ports.iter().find(same) {
             port.address.clone_from(&old.address);
         }
+    }
+}
+
+/// Nor do they know a range of replicas, or what is to happen when a node falls silent.
+fn keep_policies(old: &Service, new: &mut ServiceSpec) {
+    let Some(old) = &old.spec else { return };
+    if let (Some(range), Some(mode)) = (old.autoscale(), new.replicated()) {
+        // A number outside of the range is meant as it is.
+        let replicas = mode.replicas.unwrap_or(1);
+        new.replicate(
+            replicas,
+            (range.min..=range.max).contains(&replicas).then_some(range),
+        );
+    }
+    if let (Some(old), Some(new)) = (&old.task, &mut new.task) {
+        new.silence = old.silence;
     }
 }
 

@@ -141,8 +141,7 @@ prop_compose! {
             networks: networks.into_iter().map(|(target, aliases, driver_opts)| {
                 NetworkAttachmentConfig { target, aliases, driver_opts, ..Default::default() }
             }).collect(),
-            force_update,
-        }
+            force_update, silence: None,}
     }
 }
 
@@ -178,7 +177,7 @@ prop_compose! {
                 max_concurrent: Some(2),
             }),
             None if is_job => service_mode::Mode::GlobalJob(GlobalJob {}),
-            Some(_) => service_mode::Mode::Replicated(ReplicatedMode { replicas }),
+            Some(_) => service_mode::Mode::Replicated(ReplicatedMode { replicas, autoscale: None,}),
             None => service_mode::Mode::Global(GlobalMode {}),
         };
         ServiceSpec {

@@ -8,8 +8,8 @@ use swarm_manager::orchestrator::view::{availability, is_wanted};
 use swarm_proto::task_state;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
-    Happening, JournalEntry, Meta, Node, NodeAvailability, NodeRole, NodeState, Object, ObjectKind,
-    Service, Task, UpdateState, object,
+    Cluster, Happening, JournalEntry, Meta, Node, NodeAvailability, NodeRole, NodeState, Object,
+    ObjectKind, Service, Task, UpdateState, object,
 };
 use swarm_store::{AnyObject, Change, Event, State};
 
@@ -23,10 +23,11 @@ const INNER: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPar
 pub fn entries(change: &Change, now: Duration) -> impl Iterator<Item = JournalEntry> + '_ {
     let now = change.at.as_ref().map_or(now, since_epoch);
     let events = change.events.iter();
-    events.filter_map(move |event| entry(event, &change.state, change.index, now))
+    events.filter_map(move |event| entry(event, change, now))
 }
 
-fn entry(event: &Event, state: &State, index: u64, now: Duration) -> Option<JournalEntry> {
+fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> {
+    let (state, index) = (&*change.state, change.index);
     if INNER.contains(&event.kind()) {
         return None;
     }
@@ -55,6 +56,13 @@ fn entry(event: &Event, state: &State, index: u64, now: Duration) -> Option<Jour
             },
             ..,
         ) => ("update".to_owned(), of_service(old, new)),
+        (
+            Event::Cluster {
+                old: Some(old),
+                new: Some(new),
+            },
+            ..,
+        ) => ("update".to_owned(), of_cluster(old, new)),
         _ => ("update".to_owned(), String::new()),
     };
     let told = after.as_ref().or(before.as_ref())?;
@@ -66,6 +74,7 @@ fn entry(event: &Event, state: &State, index: u64, now: Duration) -> Option<Jour
         action,
         detail,
         index,
+        author: change.author.as_deref().cloned(),
         ..Happening::default()
     };
     if let AnyObject::Task(task) = told {
@@ -98,7 +107,7 @@ fn entry(event: &Event, state: &State, index: u64, now: Duration) -> Option<Jour
 pub(crate) fn name(state: &State, told: &AnyObject) -> String {
     match told {
         AnyObject::Task(task) => words::task(state, task),
-        AnyObject::Node(node) => words::host_of(node).to_owned(),
+        AnyObject::Node(node) => node.hostname().to_owned(),
         AnyObject::Service(service) => service.name().to_owned(),
         AnyObject::Network(network) => network.name().to_owned(),
         AnyObject::Secret(secret) => secret.name().to_owned(),
@@ -172,6 +181,9 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
         let word = if health(new) { "healthy" } else { "unhealthy" };
         return Some((word.to_owned(), String::new()));
     }
+    if new.moving && !old.moving {
+        return Some(("moving".to_owned(), "to even out the nodes".to_owned()));
+    }
     // Other wishes are followed by a state at once.
     let ends = is_wanted(old) && !is_wanted(new) && !task_state::is_terminal(new.state());
     ends.then(|| ("stopping".to_owned(), String::new()))
@@ -206,14 +218,73 @@ fn of_node(old: &Node, new: &Node) -> (String, String) {
             NodeRole::Worker => "is a worker now",
         });
     }
+    let spec = |node: &Node| node.spec.clone().unwrap_or_default();
+    if spec(old).desired_role != spec(new).desired_role {
+        parts.push(if spec(new).desired_role() == NodeRole::Manager {
+            "promoted"
+        } else {
+            "demoted"
+        });
+    }
+    if spec(old).excused_until != spec(new).excused_until {
+        parts.push(if spec(new).excused_until.is_some() {
+            "its swarmd is replaced"
+        } else {
+            "its swarmd is back"
+        });
+    }
     let labels = |node: &Node| node.spec.as_ref().and_then(|spec| spec.annotations.clone());
     if labels(old) != labels(new) {
         parts.push("labels");
+    }
+    if old.ingress != new.ingress {
+        parts.push("its address on the ingress network");
     }
     if parts.is_empty() && old.description != new.description {
         parts.push("what it says of itself");
     }
     ("update".to_owned(), parts.join(", "))
+}
+
+fn of_cluster(old: &Cluster, new: &Cluster) -> String {
+    let [before, after] = [old, new].map(|cluster| cluster.root_ca.clone().unwrap_or_default());
+    let changed = [
+        (old.spec != new.spec, "settings"),
+        (old.unlock_key != new.unlock_key, "unlock key"),
+        (
+            old.backup_schedule != new.backup_schedule,
+            if new.backup_schedule.is_some() {
+                "backups are scheduled"
+            } else {
+                "no more scheduled backups"
+            },
+        ),
+        (
+            after.next.is_some() && before.next != after.next,
+            "a rotation of the root begins",
+        ),
+        (before.digest != after.digest, "new root"),
+        (before.join_tokens != after.join_tokens, "join tokens"),
+    ];
+    let mut parts: Vec<String> = changed
+        .iter()
+        .filter(|(is, _)| *is)
+        .map(|(_, what)| (*what).to_owned())
+        .collect();
+    for (has, has_not, word) in [(new, old, "issued"), (old, new, "revoked")] {
+        for one in has
+            .client_certificates
+            .iter()
+            .filter(|one| !has_not.client_certificates.contains(one))
+        {
+            parts.push(format!(
+                "certificate of {} ({}) {word}",
+                one.name,
+                one.rights.clone().unwrap_or_default()
+            ));
+        }
+    }
+    parts.join(", ")
 }
 
 fn of_service(old: &Service, new: &Service) -> String {
@@ -233,6 +304,12 @@ fn of_service(old: &Service, new: &Service) -> String {
     if let (Some(before), Some(after)) = (&old.spec, &new.spec)
         && before != after
     {
+        if before.autoscale() != after.autoscale() {
+            parts.push(after.autoscale().map_or_else(
+                || "no range of replicas".to_owned(),
+                |range| format!("range of replicas {}..{}", range.min, range.max),
+            ));
+        }
         let told = differences(before, after);
         let rest = told
             .split(", ")

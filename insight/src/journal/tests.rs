@@ -80,6 +80,7 @@ fn scaled(store: &Store, replicas: u64) -> Service {
     service.spec.as_mut().expect("a spec").mode = Some(ServiceMode {
         mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
             replicas: Some(replicas),
+            autoscale: None,
         })),
     });
     service

@@ -4,7 +4,8 @@
 pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
     let has = |word: &str| text.contains(word);
     match code {
-        "no-suitable-node" if has("its volumes are on") => {
+        "no-suitable-node" if has("its volumes are on") && has("drained") => "`swarm node drain --force` stops it until the node is active again, and keeps its volumes".to_owned(),
+"no-suitable-node" if has("its volumes are on") => {
             "start that node again; or give up what is on it, as said above".to_owned()
         }
         "no-suitable-node" if has("constraint") => format!(
@@ -34,7 +35,7 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
             "check that the node reaches the registry: `swarm pull IMAGE` on that node".to_owned()
         }
         "address-pool-exhausted" => {
-            "remove tasks from that network, or move services to a larger one: `swarm network create --subnet 10.50.0.0/16 …`".to_owned()
+            "give that network another subnet while it runs: `swarm network update --subnet-add SUBNET NETWORK`; for an overlay SUBNET may be \"auto\"".to_owned()
         }
         "out-of-memory" => format!(
             "let it have more: `swarm service update --limit-memory … {service}`"
@@ -50,11 +51,11 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
             "check the command, or leave it to the image: `swarm service update --args … {service}`"
         ),
         "node-down" => {
-            "start swarmd there (`systemctl start swarmd`), let its network reach the managers, or give the node up: `swarm node rm --force NODE`".to_owned()
+            "start swarmd there (`systemctl start swarmd`; with autolock also `swarm unlock`), let its network reach the managers, or give the node up: `swarm node rm --force NODE`".to_owned()
         }
         "port-taken" => "stop that program, or publish another port".to_owned(),
         super::QUORUM_LOST => {
-            "start swarmd on the managers that do not answer: nothing can be changed before. Containers run on".to_owned()
+            "start swarmd on the managers that do not answer, and unlock those that are locked: nothing can be changed before. Containers run on. If they are lost for good: `swarm recover`".to_owned()
         }
         _ => String::new(),
     }

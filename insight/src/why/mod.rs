@@ -17,7 +17,7 @@ use swarm_proto::v1::{Explanation, ExplanationPart, ObjectKind};
 use swarm_store::{ResolveError, State};
 
 pub(crate) use self::advice::of as advice_for;
-pub(crate) use self::network::addresses;
+pub(crate) use self::network::overlap;
 pub(crate) use self::node::why_down;
 pub use self::service::{Place, Standing, standing};
 pub(crate) use self::service::{closed_ports, stopped};

@@ -12,17 +12,17 @@ use crate::words::{self, count};
 /// Names in one line.
 const SHOWN: usize = 8;
 
-/// Addresses of a network that somebody has, and all that it has.
-pub(crate) fn addresses(view: &View<'_>, network: &Network) -> (u128, u128) {
-    let free = view.state.free_addresses(&network.id);
-    let tasks = view.state.tasks_on_network(&network.id).count();
-    let services = view.state.services_on_network(&network.id).count();
-    let nodes = view.state.nodes().filter(|node| {
-        let ingress = node.ingress.as_ref();
-        ingress.is_some_and(|ingress| ingress.network_id == network.id)
-    });
-    let used = (tasks + services + nodes.count()) as u128;
-    (used, used.saturating_add(free))
+/// That a node has got a route into one of its subnets, and what to do.
+pub(crate) fn overlap(view: &View<'_>, network: &Network) -> Option<(String, &'static str)> {
+    let (subnet, route, node) = view.state.overlapping_route(network)?;
+    let text = format!(
+        "its subnet {subnet} overlaps the route {route} of node {}: its containers cannot reach those addresses outside",
+        words::host(view.state, node)
+    );
+    Some((
+        text,
+        "if they need to, move its services to a new network: that one avoids the route",
+    ))
 }
 
 /// Explains a network.
@@ -36,7 +36,7 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         .iter()
         .filter_map(|subnet| subnet.pool.as_ref());
     let subnets: Vec<&str> = subnets.map(|pool| pool.subnet.as_str()).collect();
-    let (used, all) = addresses(view, network);
+    let (used, all) = state.address_usage(&network.id);
     let tasks: Vec<_> = state.tasks_on_network(&network.id).collect();
     let waiting: Vec<String> = (state.tasks())
         .filter(|task| {
@@ -70,6 +70,16 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         told.parts
             .push(good("services", words::few(&services, SHOWN)));
     }
+    if let Some(policy) = network.policy() {
+        let text = match policy.allow.is_empty() {
+            true => "nobody may call anybody".to_owned(),
+            false => format!(
+                "only {}; `swarm net check` counts what is refused",
+                words::few(&policy.allow, SHOWN)
+            ),
+        };
+        told.parts.push(good("policy", text));
+    }
     let hosts: BTreeSet<&str> = (tasks.iter())
         .filter(|task| !task.node_id.is_empty() && !has_ended(task))
         .map(|task| words::host(state, &task.node_id))
@@ -96,6 +106,10 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
             count(waiting.len(), "task")
         );
         told.advice.push(advice_for(&told.code, "", ""));
+    } else if let Some((text, advice)) = overlap(view, network) {
+        told.code = "subnet-overlap".to_owned();
+        told.summary = format!("{name}: {text}");
+        told.advice.push(advice.to_owned());
     } else {
         told.summary = format!("{name} is well: {text}");
         told.well = true;

@@ -26,7 +26,7 @@ pub(crate) fn why_down(node: &Node) -> &'static str {
 
 /// Explains a node.
 pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
-    let name = words::host_of(node).to_owned();
+    let name = node.hostname().to_owned();
     let mut explained = Explained::default();
     let told = &mut explained.explanation;
     let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());

@@ -199,7 +199,7 @@ pub(crate) fn closed_ports(view: &View<'_>, service: &Service) -> Vec<String> {
                     "port {}/{} is not open on {}: {} has it",
                     port.published_port,
                     port.protocol().word(),
-                    words::host_of(node),
+                    node.hostname(),
                     program.holder()
                 ));
             }

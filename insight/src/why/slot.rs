@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager::clock::since_epoch;
+use swarm_manager::orchestrator::silence::kept_until;
 use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, updated_at,
 };
@@ -96,13 +97,39 @@ pub(crate) fn situation(view: &View<'_>, tasks: &[&Arc<Task>]) -> Situation {
     let host = words::host(view.state, &task.node_id);
     if let Some(node) = node.filter(|node| is_lost(node)) {
         let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
-        let text = format!("is on {host}, which is down{}", lasting(since, view.now));
+        let kept = match kept_until(view.state, task, view.now) {
+            None => String::new(),
+            Some(Duration::MAX) => {
+                "; it is kept (--on-silence) until the node is back, drained or removed".to_owned()
+            }
+            Some(until) => format!(
+                "; it is waited for, and replaced in {}",
+                span(until - view.now)
+            ),
+        };
+        let text = format!(
+            "is on {host}, which is down{}{kept}",
+            lasting(since, view.now)
+        );
         return Situation::bad("node-down", "its node is down", text);
     }
-    match task.state() {
-        TaskState::Running => running(view, task, host, &failed),
+    let now = match task.state() {
+        TaskState::Running => return running(view, task, host, &failed),
         TaskState::New | TaskState::Pending => waiting(view, task, &failed),
         _ => beginning(view, task, host, &failed),
+    };
+    // The task that it is to replace may still serve.
+    let serves = |old: &&Arc<Task>| {
+        is_wanted(old)
+            && is_good(old)
+            && view
+                .state
+                .node(&old.node_id)
+                .is_some_and(|node| !is_lost(node))
+    };
+    Situation {
+        runs: tasks.iter().any(serves),
+        ..now
     }
 }
 
@@ -330,10 +357,10 @@ pub(crate) fn details(
 fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
     let mut by_reason: Vec<(String, Vec<String>)> = Vec::new();
     let mut asked = view.scheduler().obstacles(task);
-    asked.sort_by_key(|(node, _)| words::host_of(node));
+    asked.sort_by_key(|(node, _)| node.hostname());
     for (node, reason) in asked {
         let reason = reason.unwrap_or_else(|| "there is room for it".to_owned());
-        let host = words::host_of(node).to_owned();
+        let host = node.hostname().to_owned();
         match by_reason.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, hosts)) => hosts.push(host),
             None => by_reason.push((reason, vec![host])),
@@ -417,7 +444,7 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
             .take(NODES_SHOWN)
             .map(|(node, reason)| {
                 let reason = reason.unwrap_or_else(|| "it would do, too".to_owned());
-                format!("{}: {reason}", words::host_of(node))
+                format!("{}: {reason}", node.hostname())
             })
             .collect();
         parts.push(placed);

@@ -21,8 +21,8 @@ use swarm_disk::{Database, DatabaseError, File, Pairs, Tree};
 use swarm_proto::museum::Bug;
 
 use crate::error::DiskError;
-use crate::seal::{OVERHEAD, Sealer};
 use crate::types::{Entry, LogId, Vote, decode, encode};
+use swarm_identity::seal::{OVERHEAD, Sealer};
 
 /// No value in sled is longer.
 const RECORD_MAX: usize = 6 * 1024;

@@ -14,12 +14,12 @@ use swarm_identity::DataKey;
 use swarm_proto::v1::Transaction;
 
 use crate::disk;
-use crate::seal::{OVERHEAD, Sealer};
 use crate::snapshot::{self, SnapshotFile};
 use crate::types::{
     Command, Entry, LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig, Vote, decode,
     encode,
 };
+use swarm_identity::seal::{OVERHEAD, Sealer};
 
 fn sealer() -> Sealer {
     Sealer::new(&DataKey::from_bytes([7; 32]))

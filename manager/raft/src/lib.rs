@@ -6,6 +6,7 @@
 //! manager from starting.
 
 mod disk;
+mod epoch;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -15,7 +16,6 @@ mod member;
 mod node;
 mod proposals;
 mod runtime;
-mod seal;
 mod service;
 mod snapshot;
 mod state_machine;
@@ -24,10 +24,10 @@ mod transport;
 mod types;
 mod weight;
 
+pub use epoch::{found, salvage};
 pub use error::{DiskError, RaftFatal, StartError};
 pub use group::Progress;
 pub use node::{RaftConfig, RaftNode};
-pub use seal::{OpenError, Sealer};
 pub use service::RaftService;
 pub use timing::RaftTiming;
 pub use transport::Repeats;

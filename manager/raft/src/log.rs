@@ -30,8 +30,8 @@ use swarm_proto::museum::Bug;
 
 use crate::disk::{LogDatabase, Mark, Recovered, entry_size};
 use crate::error::{DiskError, FatalReporter};
-use crate::seal::Sealer;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
+use swarm_identity::seal::Sealer;
 
 /// Entries kept in memory for replication.
 const TAIL_ENTRIES: usize = 20_000;
@@ -133,6 +133,15 @@ enum Job {
     Close,
 }
 
+/// Says where a log ends, and does not keep its files open.
+pub(crate) struct LogEnd(Arc<Mutex<KnownLog>>);
+
+impl LogEnd {
+    pub(crate) fn get(&self) -> Option<LogId> {
+        self.0.lock().last
+    }
+}
+
 /// The writer's end of a log: ends with the log, and can be waited for.
 pub(crate) struct WriterEnd {
     queue: mpsc::WeakSender<Job>,
@@ -228,6 +237,10 @@ impl LogStore {
             },
             writer,
         ))
+    }
+
+    pub(crate) fn end(&self) -> LogEnd {
+        LogEnd(Arc::clone(&self.shared.known))
     }
 
     /// The last entry that has been purged.

@@ -9,8 +9,8 @@ use swarm_disk::Disk;
 use swarm_proto::museum::Bug;
 
 use crate::error::{DiskError, StartError};
-use crate::seal::Sealer;
 use crate::types::{decode, encode};
+use swarm_identity::seal::Sealer;
 
 const FILE: &str = "member";
 

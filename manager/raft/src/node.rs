@@ -33,10 +33,9 @@ use crate::error::{DiskError, FatalReporter, RaftFatal, StartError};
 use crate::group::answers::{allocation, hopeless};
 use crate::group::join::join_at;
 use crate::group::{Core, Group, Progress};
-use crate::log::{LogStore, WriterEnd};
+use crate::log::{LogEnd, LogStore, WriterEnd};
 use crate::member::{self, Membership};
 use crate::runtime::RaftRuntime;
-use crate::seal::Sealer;
 use crate::service::RaftService;
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
@@ -47,6 +46,7 @@ use crate::timing::{
 use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, Repeats, leader_hint};
 use crate::types::Peer;
 use crate::weight::{Due, Scales};
+use swarm_identity::seal::Sealer;
 
 /// Raft ID of the manager that makes the cluster.
 const FIRST: u64 = 1;
@@ -153,6 +153,7 @@ pub struct RaftNode {
     tasks: TaskTracker,
     running: Mutex<Option<(RaftRuntime, WriterEnd)>>,
     snapshots: Snapshots,
+    log_end: LogEnd,
 }
 
 impl std::fmt::Debug for RaftNode {
@@ -292,6 +293,7 @@ impl RaftNode {
         let (scales, snapshots) = (machine.scales(), machine.snapshots());
         let proposals = machine.proposals();
         let raft_id = member.raft_id;
+        let log_end = log.end();
         let starting = runtime
             .handle()
             .spawn(async move { Core::new(raft_id, core_config, network, log, machine).await });
@@ -334,6 +336,7 @@ impl RaftNode {
             runtime: runtime.handle().clone(),
             tasks,
             running: Mutex::new(Some((runtime, writer))),
+            log_end,
             snapshots,
         }))
     }
@@ -406,6 +409,11 @@ impl RaftNode {
         self.group.expelled.subscribe()
     }
 
+    /// Somebody has found out that this member is none any more: see [`RaftNode::expelled`].
+    pub fn expel(&self, reason: String) {
+        self.group.expelled.send_replace(Some(reason));
+    }
+
     /// The gRPC service, to be served at the configured address.
     #[must_use]
     pub fn service(&self) -> RaftServer<RaftService> {
@@ -430,6 +438,14 @@ impl RaftNode {
     #[must_use]
     pub fn progress(&self) -> Progress {
         self.group.progress()
+    }
+
+    /// Term and index of the last entry of its log. Of two members, the one with the greater pair has more.
+    #[must_use]
+    pub fn last_entry(&self) -> (u64, u64) {
+        self.log_end
+            .get()
+            .map_or((0, 0), |id| (id.leader_id.term, id.index))
     }
 
     /// Leader: the last entry that this member of the group is known to have.
@@ -476,7 +492,7 @@ impl Drop for RaftNode {
     }
 }
 
-fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>) -> Membership {
+pub(crate) fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>) -> Membership {
     let identity = config.identity.peer();
     Membership {
         cluster_id: identity.cluster_id.to_string(),
@@ -487,7 +503,7 @@ fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>) -> Member
 }
 
 /// Reads everything from disk, where waiting for it holds nothing up.
-async fn open(
+pub(crate) async fn open(
     config: &RaftConfig,
     blocking: Blocking,
     fatal: FatalReporter,

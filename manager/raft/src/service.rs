@@ -59,6 +59,13 @@ impl RaftService {
 
     fn for_me(&self, message: &RaftMessage) -> Result<(), Status> {
         let group = &self.group;
+        // Its node may be a manager again, and its term any.
+        if message.from < group.store.state().epoch() && !group.is_voter(message.from) {
+            return Err(Status::failed_precondition(format!(
+                "member {} is of an earlier epoch of the cluster",
+                message.from
+            )));
+        }
         if message.to == group.raft_id && message.cluster_id == *group.cluster_id {
             return Ok(());
         }

@@ -22,8 +22,8 @@ use swarm_proto::errors::chain;
 use swarm_proto::museum::Bug;
 
 use crate::error::{DiskError, FatalReporter};
-use crate::seal::{OVERHEAD, Sealer};
 use crate::types::{CodecError, LogId, Newest, Records, Snapshot, SnapshotMeta, decode, encode};
+use swarm_identity::seal::{OVERHEAD, Sealer};
 
 /// The first bytes of a snapshot file, with the version of what follows.
 const MAGIC: &[u8; 8] = b"SWSNAP\0\x02";

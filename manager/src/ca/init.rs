@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use swarm_identity::{CaError, KeyMaterial, NewKey, PeerIdentity, RootCa};
+use swarm_identity::{CaError, KeyMaterial, NewKey, PeerIdentity, RootCa, UnlockKey};
 use swarm_proto::defaults::NODE_CERT_LIFE;
 use swarm_proto::v1::{
     AllocateRaftId, Annotations, Cluster, ClusterSpec, JoinTokens, Node, NodeAvailability,
@@ -14,7 +14,7 @@ use swarm_proto::v1::{
 };
 use swarm_proto::{ClusterId, NodeId};
 
-use super::new_tokens;
+use super::roots::new_tokens;
 use crate::clock::timestamp;
 
 /// What `swarm init` decides. Addresses and pools have been checked.
@@ -40,6 +40,10 @@ pub struct InitParams {
     pub node_cert_expiry: Option<Duration>,
     /// Of the agents; `None` = the default.
     pub heartbeat_period: Option<Duration>,
+    /// With autolock.
+    pub unlock_key: Option<UnlockKey>,
+    /// It takes the place of a cluster that has lost all managers, and waits for what the nodes hold.
+    pub gathering: bool,
 }
 
 /// What a new cluster starts from.
@@ -124,6 +128,7 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
             }),
             node_cert_expiry: span(params.node_cert_expiry),
             heartbeat_period: span(params.heartbeat_period),
+            autolock: params.unlock_key.is_some(),
             ..ClusterSpec::default()
         }),
         root_ca: Some(swarm_proto::v1::RootCa {
@@ -131,16 +136,25 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
             key_pem: root.key_pem().to_owned().into(),
             digest: root.digest().to_string(),
             join_tokens: Some(tokens.clone()),
+            ..Default::default()
         }),
         default_addr_pool: params.default_addr_pool.clone(),
         subnet_size: params.subnet_size,
         data_path_port: params.data_path_port,
         next_raft_id: 1,
+        gathering: params.gathering,
+        unlock_key: params
+            .unlock_key
+            .as_ref()
+            .map(UnlockKey::text)
+            .unwrap_or_default(),
         ..Cluster::default()
     }
 }
 
-fn first_node(params: &InitParams) -> Node {
+/// The node that makes the cluster.
+#[must_use]
+pub fn first_node(params: &InitParams) -> Node {
     Node {
         id: params.node_id.to_string(),
         spec: Some(NodeSpec {

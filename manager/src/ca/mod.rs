@@ -6,32 +6,40 @@
 //! chosen here, never by the applicant.
 
 mod init;
+mod roots;
+pub(crate) mod rotation;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use swarm_identity::{
-    Caller, Check, JoinToken, PeerIdentity, RootCa, RootDigest, remote_addr, role_of,
-};
-use swarm_proto::defaults::NODE_CERT_LIFE;
+use parking_lot::Mutex;
+use swarm_identity::{Caller, Check, PeerIdentity, expired, remote_addr, role_of};
 use swarm_proto::v1::ca_server::Ca;
 use swarm_proto::v1::{
-    Cluster, GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest,
-    IssueCertificateResponse, IssueServerCertificateRequest, IssueServerCertificateResponse,
-    JoinTokens, Node, NodeDescription, NodeRole, NodeSpec, NodeStatus, Object, StoreAction,
-    Transaction, object, store_action,
+    GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse,
+    IssueServerCertificateRequest, IssueServerCertificateResponse, Node, NodeDescription, NodeRole,
+    NodeSpec, NodeStatus, Object, StoreAction, Transaction, object, store_action,
 };
 use swarm_proto::{ClusterId, NodeId};
 use swarm_store::{Consensus, ProposeError, ReadError, State, Store};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-pub use init::{Founding, InitParams, initial_transaction};
+pub use init::{Founding, InitParams, first_node, initial_transaction};
+pub(crate) use roots::root_of;
+use roots::{cert_life, issuer_of, root_pem};
+pub use roots::{certify_self, new_tokens};
 
-use crate::clock::{Clock, span, timestamp};
+use crate::adoption::GATHERING;
+use crate::clock::{Clock, timestamp};
+use crate::timing::EXPIRED_RENEWED;
 
 /// Longest hostname that is taken from an applicant.
 const HOSTNAME_MAX: usize = 253;
+
+/// Bytes of a SHA-256.
+const CLAIM_LEN: usize = 32;
 
 /// Names and addresses of one node.
 const SERVER_NAMES_MAX: usize = 64;
@@ -41,6 +49,14 @@ pub struct CaService {
     consensus: Arc<dyn Consensus>,
     node_id: NodeId,
     clock: Clock,
+    /// Until then, certificates that have expired are renewed.
+    renews_expired: Mutex<Option<Instant>>,
+}
+
+impl std::fmt::Debug for CaService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "CaService({})", self.node_id)
+    }
 }
 
 impl CaService {
@@ -51,23 +67,101 @@ impl CaService {
             consensus,
             node_id,
             clock,
+            renews_expired: Mutex::default(),
         }
+    }
+
+    /// For an hour, members whose certificates have expired get new ones from this manager.
+    pub fn allow_expired(&self) {
+        *self.renews_expired.lock() = Some(Instant::now() + EXPIRED_RENEWED);
+    }
+
+    /// The same certificate with a new life. That needs no quorum: it says nothing that the old one did not, and each of its
+    /// requests is checked against the state.
+    fn renew_expired(
+        &self,
+        request: &IssueCertificateRequest,
+        from: &str,
+    ) -> Result<IssueCertificateResponse, Status> {
+        if self
+            .renews_expired
+            .lock()
+            .is_none_or(|until| until < Instant::now())
+        {
+            return Err(Status::permission_denied(
+                "this node's certificate has expired: `swarm recover --certificates` on a manager lets it have a new one",
+            ));
+        }
+        let state = self.consensus.store().state();
+        let cluster = state.cluster().ok_or_else(no_cluster)?;
+        let holder = expired::holder(request, root_of(cluster)?.cert_pem());
+        let subject = holder
+            .map_err(|error| Status::permission_denied(error.to_string()))?
+            .identity;
+        let Some(node) = state.node(&subject.node_id) else {
+            return Err(Status::permission_denied(format!(
+                "{subject} is not in the cluster"
+            )));
+        };
+        // Its next renewal would make a manager's key of an old worker's key.
+        if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
+            return Err(Status::permission_denied(format!(
+                "{subject} was promoted after this certificate was made: demote it first"
+            )));
+        }
+        let now = SystemTime::UNIX_EPOCH + (self.clock)();
+        let chain = issuer_of(cluster)?.sign(&request.csr_pem, &subject, cert_life(cluster), now);
+        let chain = chain.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        tracing::warn!(from, %subject, "an expired certificate was renewed");
+        Ok(IssueCertificateResponse {
+            cert_chain_pem: chain.into(),
+            node_id: subject.node_id.into(),
+            role: subject.role.into(),
+            ..Default::default()
+        })
     }
 
     /// Makes the node that a token's holder becomes. Also returns the index of the state that has it.
     async fn admit(
         &self,
-        cluster: &Cluster,
+        state: &State,
         request: &IssueCertificateRequest,
         from: &str,
     ) -> Result<(NodeId, NodeRole, u64), Status> {
-        let root = cluster.root_ca.as_ref();
+        let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
         let tokens = root.and_then(|root| root.join_tokens.as_ref());
         let Some(role) = tokens.and_then(|tokens| role_of(&request.token, tokens)) else {
             tracing::warn!(from, hostname = %request.hostname, "join refused: invalid join token");
             return Err(Status::permission_denied("invalid join token"));
         };
-        let id = NodeId::random();
+        let (id, role) = match (state.is_gathering(), request.former_node_id.as_str()) {
+            (false, "") => (NodeId::random(), role),
+            (false, _) => {
+                return Err(Status::failed_precondition(
+                    "this swarm adopts no nodes now: `swarm leave`, then `swarm join`",
+                ));
+            }
+            (true, "") => return Err(Status::failed_precondition(GATHERING)),
+            (true, id) if id == self.node_id.as_str() => {
+                return Err(Status::permission_denied("that is the ID of the manager"));
+            }
+            (true, _) if request.claim.len() != CLAIM_LEN => {
+                return Err(Status::invalid_argument("a former ID needs its claim"));
+            }
+            (true, id) => match state.node(id) {
+                None => (id.into(), NodeRole::Worker),
+                // Its first attempt was cut short.
+                Some(node) if node.claim == request.claim => {
+                    return Ok((id.into(), NodeRole::Worker, state.index()));
+                }
+                Some(node) => {
+                    return Err(Status::already_exists(format!(
+                        "{} has accepted this manager under the ID {id} already; if that was not this node, begin anew: `swarm leave --force` on the manager",
+                        node.hostname()
+                    )));
+                }
+            },
+        };
         let node = Node {
             id: id.to_string(),
             spec: Some(NodeSpec {
@@ -80,6 +174,11 @@ impl CaService {
                 ..NodeDescription::default()
             }),
             status: Some(NodeStatus::default()),
+            claim: if state.is_gathering() {
+                request.claim.clone()
+            } else {
+                Vec::new().into()
+            },
             role: role.into(),
             ..Node::default()
         };
@@ -107,15 +206,6 @@ pub fn admission(store: Arc<Store>) -> Check {
         let standing = (store.state()).standing(&peer.node_id, peer.role, peer.as_of);
         standing.ok_or_else(|| format!("node {} was removed from the cluster", peer.node_id))
     })
-}
-
-/// New tokens for both roles.
-#[must_use]
-pub fn new_tokens(root: &RootDigest) -> JoinTokens {
-    JoinTokens {
-        worker: JoinToken::generate(root).as_str().to_owned(),
-        manager: JoinToken::generate(root).as_str().to_owned(),
-    }
 }
 
 fn propose_status(error: ProposeError) -> Status {
@@ -158,6 +248,9 @@ impl Ca for CaService {
         let caller = Caller::of(&request);
         let from = remote_addr(&request).map_or_else(|| "?".to_owned(), |addr| addr.to_string());
         let request = request.into_inner();
+        if !request.expired_chain_pem.is_empty() {
+            return self.renew_expired(&request, &from).map(Response::new);
+        }
         if request.hostname.len() > HOSTNAME_MAX {
             return Err(Status::invalid_argument(format!(
                 "the hostname has more than {HOSTNAME_MAX} characters"
@@ -165,7 +258,7 @@ impl Ca for CaService {
         }
         let state = self.consensus.read().await.map_err(read_status)?;
         let cluster = state.cluster().ok_or_else(no_cluster)?;
-        let root = root_of(cluster)?;
+        let root = issuer_of(cluster)?;
         let now = SystemTime::UNIX_EPOCH + (self.clock)();
         let life = cert_life(cluster);
         let subject = |node_id: NodeId, role, as_of| PeerIdentity {
@@ -198,7 +291,7 @@ impl Ca for CaService {
             Caller::Local | Caller::Anonymous => {
                 // Tried before the node is made: a bad request leaves no node behind.
                 sign(&subject(NodeId::from("applicant"), NodeRole::Worker, 0))?;
-                let (id, role, index) = self.admit(cluster, &request, &from).await?;
+                let (id, role, index) = self.admit(&state, &request, &from).await?;
                 let subject = subject(id, role, index);
                 let chain = sign(&subject)?;
                 (subject, chain)
@@ -209,6 +302,7 @@ impl Ca for CaService {
             cert_chain_pem: chain.into(),
             node_id: subject.node_id.into(),
             role: subject.role.into(),
+            root_pem: root_pem(cluster),
         }))
     }
 
@@ -241,7 +335,9 @@ impl Ca for CaService {
             )
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         tracing::info!(node = %peer.node_id, ?refused, "certificate for Docker's API issued");
+        let former = cluster.root_ca.iter().flat_map(|root| &root.former);
         Ok(Response::new(IssueServerCertificateResponse {
+            client_roots_pem: former.flat_map(|former| former.cert_pem.clone()).collect(),
             cert_chain_pem: chain.into(),
             refused,
         }))
@@ -278,30 +374,14 @@ fn same_host(known: &str, host: &str) -> bool {
         && known.eq_ignore_ascii_case(host)
 }
 
-pub(crate) fn root_of(cluster: &Cluster) -> Result<RootCa, Status> {
-    let broken = |reason: &str| {
-        tracing::error!(reason, "the cluster's root cannot be used");
-        Status::internal("the cluster's root cannot be used")
-    };
-    let root = cluster.root_ca.as_ref().ok_or_else(|| broken("none"))?;
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| broken("not PEM"));
-    RootCa::from_pem(&text(&root.cert_pem)?, &text(&root.key_pem)?)
-        .map_err(|error| broken(&error.to_string()))
-}
-
-fn cert_life(cluster: &Cluster) -> Duration {
-    let spec = cluster.spec.as_ref();
-    span(
-        spec.and_then(|spec| spec.node_cert_expiry.as_ref()),
-        NODE_CERT_LIFE,
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use swarm_identity::{Identity, KeyMaterial, Leaf, NewKey};
     use swarm_proto::v1::{NodeAvailability, NodeState, ObjectKind};
     use swarm_store::testing::LocalConsensus;
+
+    use swarm_identity::RootDigest;
+    use swarm_proto::v1::Cluster;
 
     use super::*;
     use crate::clock::system_clock;
@@ -318,6 +398,8 @@ mod tests {
             data_path_port: 4789,
             node_cert_expiry: None,
             heartbeat_period: None,
+            gathering: false,
+            unlock_key: None,
         }
     }
 
@@ -339,6 +421,7 @@ mod tests {
             token: token.to_owned(),
             availability: NodeAvailability::Drain.into(),
             hostname: "h2".to_owned(),
+            ..Default::default()
         }
     }
 
@@ -391,6 +474,35 @@ mod tests {
             state.cluster().unwrap().root_ca.as_ref().unwrap().digest,
             identity.root_digest().to_string()
         );
+    }
+
+    #[tokio::test]
+    async fn a_former_id_is_given_to_one_node_only() {
+        let (consensus, clock) = (LocalConsensus::new(), system_clock());
+        let founding = initial_transaction(
+            &InitParams {
+                gathering: true,
+                ..params()
+            },
+            clock(),
+        )
+        .unwrap();
+        consensus.propose(founding.transaction).await.unwrap();
+        let (service, id) = (
+            CaService::new(consensus, "m1".into(), clock),
+            NodeId::random(),
+        );
+        for (claim, is_given) in [(1, true), (2, false), (1, true)] {
+            let asked = IssueCertificateRequest {
+                former_node_id: id.to_string(),
+                claim: vec![claim; CLAIM_LEN].into(),
+                ..request(&founding.tokens.worker)
+            };
+            assert_eq!(
+                service.issue_certificate(Request::new(asked)).await.is_ok(),
+                is_given
+            );
+        }
     }
 
     #[tokio::test]

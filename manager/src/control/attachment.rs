@@ -5,6 +5,7 @@
 
 use swarm_identity::Caller;
 use swarm_proto::id::is_id;
+use swarm_proto::level;
 use swarm_proto::names::is_attachment;
 use swarm_proto::v1::attachments_server::Attachments;
 use swarm_proto::v1::{
@@ -41,6 +42,13 @@ impl Control {
                 network.name()
             )));
         }
+        let described = state.node(&node).and_then(|node| node.description.as_ref());
+        if described.map_or(0, |known| known.feature_level) < level::to_join(&network) {
+            return Err(Status::failed_precondition(format!(
+                "this node is too old for network {}: upgrade its swarmd",
+                network.name()
+            )));
+        }
         if let Some(known) = state.task(&request.id) {
             let task = Task::clone(known);
             return match task.node_id == *node && is_attachment(&task) {
@@ -57,6 +65,7 @@ impl Control {
                 .chain(request.aliases)
                 .collect(),
             address: request.address,
+            address6: request.address6,
             ..NetworkAttachmentConfig::default()
         };
         validate::attachment(&named).map_err(error::invalid)?;
@@ -170,6 +179,7 @@ mod tests {
 
     fn request(id: &str, network: &str, address: &str) -> AttachRequest {
         AttachRequest {
+            address6: String::new(),
             id: id.to_owned(),
             network: network.to_owned(),
             name: "web".to_owned(),

@@ -8,11 +8,11 @@ use swarm_proto::ClusterId;
 use swarm_proto::defaults::NODE_CERT_LIFE_MIN;
 use swarm_proto::v1::{
     ClientCertificate, Cluster, CreateClientCertificateRequest, CreateClientCertificateResponse,
-    RevokeClientCertificateRequest, RevokeClientCertificateResponse, object,
+    RevokeClientCertificateRequest, RevokeClientCertificateResponse, Rights, object,
 };
 use tonic::Status;
 
-use super::{Control, cluster, update};
+use super::{Control, cluster, error, update, validate};
 use crate::ca::root_of;
 use crate::clock::{span, timestamp};
 
@@ -42,6 +42,11 @@ impl Control {
     ) -> Result<CreateClientCertificateResponse, Status> {
         let name = request.name;
         check_name(&name)?;
+        let rights = request.rights.filter(|rights| *rights != Rights::default());
+        rights
+            .iter()
+            .try_for_each(validate::rights)
+            .map_err(error::invalid)?;
         let life = span(request.expiry.as_ref(), LIFE);
         if !(NODE_CERT_LIFE_MIN..=LIFE_MAX).contains(&life) {
             return Err(Status::invalid_argument(
@@ -85,6 +90,7 @@ impl Control {
             fingerprint: made.fingerprint.to_vec().into(),
             created_at: Some(timestamp(now)),
             expires_at: Some(timestamp(now + life)),
+            rights,
         };
         new.client_certificates.push(certificate.clone());
         self.write(vec![update(object::Object::Cluster(new))])
@@ -135,6 +141,7 @@ mod tests {
         CreateClientCertificateRequest {
             name: name.to_owned(),
             expiry: None,
+            rights: None,
         }
     }
 

@@ -1,15 +1,19 @@
-//! The cluster's own object, and its join tokens.
+//! The cluster's own object, its keys and its join tokens.
 
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
-use swarm_identity::{JoinToken, RootDigest};
+use swarm_identity::backup::BackupKey;
+use swarm_identity::{JoinToken, RootDigest, UnlockKey};
 use swarm_proto::v1::{
-    Cluster, JoinTokens, NodeRole, RotateJoinTokenRequest, UpdateClusterRequest, object,
+    self, Cluster, GetUnlockKeyRequest, JoinTokens, NodeRole, RotateJoinTokenRequest,
+    RotateRootRequest, ScheduleBackupsRequest, UpdateClusterRequest, object,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::{Control, error, expecting, redact, update, validate};
+use crate::ca::rotation;
 
 /// The cluster object. Every manager that serves this API has one.
 pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
@@ -43,14 +47,74 @@ impl Control {
             return Err(error::out_of_sequence());
         }
         let new = Cluster {
+            unlock_key: match (spec.autolock, old.unlock_key.as_str()) {
+                (false, _) => String::new(),
+                (true, "") => UnlockKey::random().text(),
+                (true, key) => key.to_owned(),
+            },
             spec: Some(spec),
             meta: expecting(request.version),
             ..Cluster::clone(old)
         };
+        self.write_cluster(new).await
+    }
+
+    /// Writes the cluster, and returns it as callers may see it.
+    async fn write_cluster(&self, new: Cluster) -> Result<Cluster, Status> {
         let state = self
             .write(vec![update(object::Object::Cluster(new))])
             .await?;
         Ok(redacted(of(&state)?))
+    }
+
+    pub(super) async fn get_unlock_key(
+        &self,
+        request: GetUnlockKeyRequest,
+    ) -> Result<v1::UnlockKey, Status> {
+        let mut cluster = Cluster::clone(of(&*self.state().await?)?);
+        if request.rotate {
+            if cluster.unlock_key.is_empty() {
+                return Err(Status::failed_precondition(
+                    "cannot rotate because autolock is not turned on",
+                ));
+            }
+            cluster.unlock_key = UnlockKey::random().text();
+            self.write_cluster(cluster.clone()).await?;
+        }
+        Ok(v1::UnlockKey {
+            key: cluster.unlock_key,
+        })
+    }
+
+    pub(super) async fn rotate_root(&self, request: RotateRootRequest) -> Result<Cluster, Status> {
+        let state = self.state().await?;
+        let new = rotation::begin(&state, of(&state)?, &request, UNIX_EPOCH + (self.clock)())?;
+        self.write_cluster(new).await
+    }
+
+    pub(super) async fn schedule_backups(
+        &self,
+        request: ScheduleBackupsRequest,
+    ) -> Result<Cluster, Status> {
+        let ScheduleBackupsRequest {
+            mut schedule,
+            passphrase,
+        } = request;
+        if let Some(schedule) = &mut schedule {
+            validate::backup_schedule(schedule).map_err(error::invalid)?;
+            let key = tokio::task::spawn_blocking(move || BackupKey::new(&passphrase)).await;
+            let key = key.map_err(|error| Status::internal(error.to_string()))?;
+            schedule.key = key
+                .map_err(|error| Status::invalid_argument(error.to_string()))?
+                .to_bytes()
+                .into();
+        }
+        let old = Cluster::clone(of(&*self.state().await?)?);
+        self.write_cluster(Cluster {
+            backup_schedule: schedule,
+            ..old
+        })
+        .await
     }
 
     pub(super) async fn get_join_tokens(&self) -> Result<JoinTokens, Status> {

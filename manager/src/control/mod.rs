@@ -5,7 +5,7 @@
 //! then become one transaction, which apply accepts or refuses as a whole.
 //! Never returns keys, tokens (except where they are asked for) or registry
 //! credentials. Starts no loops: a watch is driven by its connection. Who may
-//! call is decided before, by the connection's certificate.
+//! call is decided before, by the connection's certificate; which objects a person may touch, in [`rights`].
 
 mod attachment;
 mod client_certificate;
@@ -23,9 +23,11 @@ mod privileges;
 mod redact;
 mod references;
 mod revisions;
+mod rights;
 mod service;
 mod stack;
 mod task;
+mod usage;
 pub mod validate;
 mod watch;
 
@@ -39,31 +41,32 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use prost::Message;
-use swarm_identity::Caller;
+use swarm_identity::{Caller, Person, person_of};
 use swarm_proto::NodeId;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::{Control as ControlApi, ControlServer};
 use swarm_proto::v1::tasks_server::TasksServer;
 use swarm_proto::v1::{
-    Cluster, ClusterContainer, Config, CreateClientCertificateRequest,
+    Author, Cluster, ClusterContainer, Config, CreateClientCertificateRequest,
     CreateClientCertificateResponse, CreateClusterContainerRequest, CreateFileRequest,
     CreateNetworkRequest, CreateServiceRequest, CreateServiceResponse, GetClusterRequest,
     GetFileRequest, GetJoinTokensRequest, GetNetworkRequest, GetNodeRequest, GetServiceRequest,
-    GetStackHistoryRequest, GetStateMarkRequest, GetTaskRequest, JoinTokens,
+    GetStackHistoryRequest, GetStateMarkRequest, GetTaskRequest, GetUnlockKeyRequest, JoinTokens,
     ListClusterContainersRequest, ListClusterContainersResponse, ListConfigsResponse,
     ListFilesRequest, ListNetworksRequest, ListNetworksResponse, ListNodesRequest,
     ListNodesResponse, ListSecretsResponse, ListServicesRequest, ListServicesResponse,
     ListTasksRequest, ListTasksResponse, Meta, Network, NetworkDetail, Node, Object, ObjectKind,
-    ObjectRef, RemoveClusterContainerRequest, RemoveClusterContainerResponse, RemoveFileRequest,
-    RemoveFileResponse, RemoveNetworkRequest, RemoveNetworkResponse, RemoveNodeRequest,
-    RemoveNodeResponse, RemoveObject, RemoveServiceRequest, RemoveServiceResponse,
-    RevokeClientCertificateRequest, RevokeClientCertificateResponse, RollbackServiceRequest,
-    RotateJoinTokenRequest, Secret, Service, ServiceHistory, StackHistory, StackPart, StackPlan,
-    StateMark, StoreAction, Task, Transaction, UndoStackRequest, UpdateClusterContainerRequest,
-    UpdateClusterRequest, UpdateFileRequest, UpdateNodeRequest, UpdateServiceRequest, Version,
-    WatchRequest, object, store_action,
+    ObjectRef, RebalanceRequest, RebalanceResponse, RemoveClusterContainerRequest,
+    RemoveClusterContainerResponse, RemoveFileRequest, RemoveFileResponse, RemoveNetworkRequest,
+    RemoveNetworkResponse, RemoveNodeRequest, RemoveNodeResponse, RemoveObject,
+    RemoveServiceRequest, RemoveServiceResponse, RevokeClientCertificateRequest,
+    RevokeClientCertificateResponse, RollbackServiceRequest, RotateJoinTokenRequest,
+    RotateRootRequest, ScheduleBackupsRequest, Secret, Service, ServiceHistory, StackHistory,
+    StackPart, StackPlan, StateMark, StoreAction, Task, Transaction, UndoStackRequest, UnlockKey,
+    UpdateClusterContainerRequest, UpdateClusterRequest, UpdateFileRequest, UpdateNetworkRequest,
+    UpdateNodeRequest, UpdateServiceRequest, Version, WatchRequest, object, store_action,
 };
-use swarm_store::{Consensus, ProposeError, State};
+use swarm_store::{Consensus, State};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -83,6 +86,10 @@ pub struct Control {
     /// Cancelled when the manager stops: ends the watches.
     stopping: CancellationToken,
     watches: Arc<Semaphore>,
+    /// Who is served; `None` = an agent.
+    person: Option<Arc<Person>>,
+    /// What is beyond the limits of the person is left out of the state.
+    hides: bool,
 }
 
 impl std::fmt::Debug for Control {
@@ -108,6 +115,8 @@ impl Control {
             clock,
             stopping,
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            person: None,
+            hides: false,
         }
     }
 
@@ -129,9 +138,29 @@ impl Control {
         ControlServer::new(self).max_decoding_message_size(swarm_proto::defaults::MESSAGE_MAX)
     }
 
+    /// For a request that changes something: each write is checked against the caller's rights, and has the caller's name.
+    fn changed_by<T>(&self, request: &Request<T>) -> Self {
+        Self {
+            person: Some(person_of(request)),
+            ..self.clone()
+        }
+    }
+
+    /// For a request that only reads.
+    fn seen_by<T>(&self, request: &Request<T>) -> Self {
+        Self {
+            hides: true,
+            ..self.changed_by(request)
+        }
+    }
+
     /// The state with everything that was committed before this call.
     async fn state(&self) -> Result<Arc<State>, Status> {
-        self.consensus.read().await.map_err(error::read)
+        let state = self.consensus.read().await.map_err(error::read)?;
+        Ok(match self.person.as_ref().filter(|_| self.hides) {
+            Some(person) => rights::seen(state, &person.rights),
+            None => state,
+        })
     }
 
     /// A state that has the version that an update expects. If this replica has it, nobody is
@@ -145,21 +174,38 @@ impl Control {
         self.state().await
     }
 
-    /// Commits the actions as one transaction.
-    async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
-        self.consensus
-            .propose(Transaction {
-                actions,
-                proposed_at: Some(timestamp((self.clock)())),
-                proposer: self.node_id.as_str().to_owned(),
-                ..Transaction::default()
-            })
-            .await
+    /// Who is served, and from where: a socket is on this manager's host.
+    fn author(&self, state: &State) -> Option<Author> {
+        let mut author = self.person.as_ref()?.author.clone();
+        if author.from.is_empty()
+            && let Some(node) = state.node(&self.node_id)
+        {
+            node.hostname().clone_into(&mut author.from);
+        }
+        Some(author)
     }
 
     /// Commits, and returns this replica's state once it has the write.
     async fn write(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
-        let index = self.propose(actions).await.map_err(error::propose)?;
+        let here = self.consensus.store().state();
+        if here.is_gathering() {
+            return Err(Status::failed_precondition(crate::adoption::GATHERING));
+        }
+        if let Some(person) = &self.person {
+            rights::check(&here, person, &actions)?;
+        }
+        let transaction = Transaction {
+            actions,
+            proposed_at: Some(timestamp((self.clock)())),
+            proposer: self.node_id.as_str().to_owned(),
+            author: self.author(&here),
+            ..Transaction::default()
+        };
+        let index = self
+            .consensus
+            .propose(transaction)
+            .await
+            .map_err(error::propose)?;
         let applied = self.consensus.store().wait_for(index);
         tokio::time::timeout(APPLY_MAX, applied).await.map_err(|_| {
             Status::deadline_exceeded(format!(
@@ -251,7 +297,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateClusterRequest>,
     ) -> Result<Response<Cluster>, Status> {
-        self.update_cluster(request.into_inner())
+        self.changed_by(&request)
+            .update_cluster(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -267,7 +314,48 @@ impl ControlApi for Control {
         &self,
         request: Request<RotateJoinTokenRequest>,
     ) -> Result<Response<JoinTokens>, Status> {
-        self.rotate_join_token(request.into_inner())
+        self.changed_by(&request)
+            .rotate_join_token(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn get_unlock_key(
+        &self,
+        request: Request<GetUnlockKeyRequest>,
+    ) -> Result<Response<UnlockKey>, Status> {
+        self.changed_by(&request)
+            .get_unlock_key(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn rotate_root(
+        &self,
+        request: Request<RotateRootRequest>,
+    ) -> Result<Response<Cluster>, Status> {
+        self.changed_by(&request)
+            .rotate_root(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn schedule_backups(
+        &self,
+        request: Request<ScheduleBackupsRequest>,
+    ) -> Result<Response<Cluster>, Status> {
+        self.changed_by(&request)
+            .schedule_backups(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn rebalance(
+        &self,
+        request: Request<RebalanceRequest>,
+    ) -> Result<Response<RebalanceResponse>, Status> {
+        self.changed_by(&request)
+            .rebalance(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -276,7 +364,8 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateClientCertificateRequest>,
     ) -> Result<Response<CreateClientCertificateResponse>, Status> {
-        self.create_client_certificate(request.into_inner())
+        self.changed_by(&request)
+            .create_client_certificate(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -285,7 +374,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RevokeClientCertificateRequest>,
     ) -> Result<Response<RevokeClientCertificateResponse>, Status> {
-        self.revoke_client_certificate(request.into_inner())
+        self.changed_by(&request)
+            .revoke_client_certificate(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -310,14 +400,18 @@ impl ControlApi for Control {
     }
 
     async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<Response<Node>, Status> {
-        self.get_node(request.into_inner()).await.map(Response::new)
+        self.seen_by(&request)
+            .get_node(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn list_nodes(
         &self,
         request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        self.list_nodes(request.into_inner())
+        self.seen_by(&request)
+            .list_nodes(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -326,7 +420,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateNodeRequest>,
     ) -> Result<Response<Node>, Status> {
-        self.update_node(request.into_inner())
+        self.changed_by(&request)
+            .update_node(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -335,7 +430,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveNodeRequest>,
     ) -> Result<Response<RemoveNodeResponse>, Status> {
-        self.remove_node(request.into_inner())
+        self.changed_by(&request)
+            .remove_node(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -344,7 +440,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetServiceRequest>,
     ) -> Result<Response<Service>, Status> {
-        self.get_service(request.into_inner())
+        self.seen_by(&request)
+            .get_service(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -353,7 +450,8 @@ impl ControlApi for Control {
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        self.list_services(request.into_inner())
+        self.seen_by(&request)
+            .list_services(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -362,7 +460,8 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateServiceRequest>,
     ) -> Result<Response<CreateServiceResponse>, Status> {
-        self.create_service(request.into_inner())
+        self.changed_by(&request)
+            .create_service(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -371,7 +470,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateServiceRequest>,
     ) -> Result<Response<Service>, Status> {
-        self.update_service(request.into_inner())
+        self.changed_by(&request)
+            .update_service(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -380,7 +480,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RollbackServiceRequest>,
     ) -> Result<Response<Service>, Status> {
-        self.rollback_service(request.into_inner())
+        self.changed_by(&request)
+            .rollback_service(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -389,7 +490,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetServiceRequest>,
     ) -> Result<Response<ServiceHistory>, Status> {
-        self.get_service_history(request.into_inner())
+        self.seen_by(&request)
+            .get_service_history(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -398,20 +500,25 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveServiceRequest>,
     ) -> Result<Response<RemoveServiceResponse>, Status> {
-        self.remove_service(request.into_inner())
+        self.changed_by(&request)
+            .remove_service(request.into_inner())
             .await
             .map(Response::new)
     }
 
     async fn get_task(&self, request: Request<GetTaskRequest>) -> Result<Response<Task>, Status> {
-        self.get_task(request.into_inner()).await.map(Response::new)
+        self.seen_by(&request)
+            .get_task(request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn list_tasks(
         &self,
         request: Request<ListTasksRequest>,
     ) -> Result<Response<ListTasksResponse>, Status> {
-        self.list_tasks(request.into_inner())
+        self.seen_by(&request)
+            .list_tasks(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -420,7 +527,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetNetworkRequest>,
     ) -> Result<Response<NetworkDetail>, Status> {
-        self.get_network(request.into_inner())
+        self.seen_by(&request)
+            .get_network(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -429,7 +537,8 @@ impl ControlApi for Control {
         &self,
         request: Request<ListNetworksRequest>,
     ) -> Result<Response<ListNetworksResponse>, Status> {
-        self.list_networks(request.into_inner())
+        self.seen_by(&request)
+            .list_networks(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -438,7 +547,18 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateNetworkRequest>,
     ) -> Result<Response<Network>, Status> {
-        self.create_network(request.into_inner())
+        self.changed_by(&request)
+            .create_network(request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn update_network(
+        &self,
+        request: Request<UpdateNetworkRequest>,
+    ) -> Result<Response<Network>, Status> {
+        self.changed_by(&request)
+            .update_network(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -447,7 +567,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveNetworkRequest>,
     ) -> Result<Response<RemoveNetworkResponse>, Status> {
-        self.remove_network(request.into_inner())
+        self.changed_by(&request)
+            .remove_network(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -456,7 +577,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetFileRequest>,
     ) -> Result<Response<Secret>, Status> {
-        self.get_secret(request.into_inner())
+        self.seen_by(&request)
+            .get_secret(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -465,7 +587,8 @@ impl ControlApi for Control {
         &self,
         request: Request<ListFilesRequest>,
     ) -> Result<Response<ListSecretsResponse>, Status> {
-        self.list_secrets(request.into_inner())
+        self.seen_by(&request)
+            .list_secrets(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -474,7 +597,8 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateFileRequest>,
     ) -> Result<Response<Secret>, Status> {
-        self.create_secret(request.into_inner())
+        self.changed_by(&request)
+            .create_secret(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -483,7 +607,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateFileRequest>,
     ) -> Result<Response<Secret>, Status> {
-        self.update_secret(request.into_inner())
+        self.changed_by(&request)
+            .update_secret(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -492,7 +617,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveFileRequest>,
     ) -> Result<Response<RemoveFileResponse>, Status> {
-        self.remove_secret(request.into_inner())
+        self.changed_by(&request)
+            .remove_secret(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -501,7 +627,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetFileRequest>,
     ) -> Result<Response<Config>, Status> {
-        self.get_config(request.into_inner())
+        self.seen_by(&request)
+            .get_config(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -510,7 +637,8 @@ impl ControlApi for Control {
         &self,
         request: Request<ListFilesRequest>,
     ) -> Result<Response<ListConfigsResponse>, Status> {
-        self.list_configs(request.into_inner())
+        self.seen_by(&request)
+            .list_configs(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -519,7 +647,8 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateFileRequest>,
     ) -> Result<Response<Config>, Status> {
-        self.create_config(request.into_inner())
+        self.changed_by(&request)
+            .create_config(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -528,7 +657,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateFileRequest>,
     ) -> Result<Response<Config>, Status> {
-        self.update_config(request.into_inner())
+        self.changed_by(&request)
+            .update_config(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -537,7 +667,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveFileRequest>,
     ) -> Result<Response<RemoveFileResponse>, Status> {
-        self.remove_config(request.into_inner())
+        self.changed_by(&request)
+            .remove_config(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -546,7 +677,8 @@ impl ControlApi for Control {
         &self,
         request: Request<Streaming<StackPart>>,
     ) -> Result<Response<StackPlan>, Status> {
-        self.deploy_stack(request.into_inner())
+        self.changed_by(&request)
+            .deploy_stack(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -555,7 +687,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UndoStackRequest>,
     ) -> Result<Response<StackPlan>, Status> {
-        self.undo_stack(request.into_inner())
+        self.changed_by(&request)
+            .undo_stack(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -564,7 +697,8 @@ impl ControlApi for Control {
         &self,
         request: Request<GetStackHistoryRequest>,
     ) -> Result<Response<StackHistory>, Status> {
-        self.get_stack_history(request.into_inner())
+        self.seen_by(&request)
+            .get_stack_history(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -573,7 +707,8 @@ impl ControlApi for Control {
         &self,
         request: Request<ListClusterContainersRequest>,
     ) -> Result<Response<ListClusterContainersResponse>, Status> {
-        self.list_cluster_containers(request.into_inner())
+        self.seen_by(&request)
+            .list_cluster_containers(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -582,7 +717,8 @@ impl ControlApi for Control {
         &self,
         request: Request<CreateClusterContainerRequest>,
     ) -> Result<Response<ClusterContainer>, Status> {
-        self.create_cluster_container(request.into_inner())
+        self.changed_by(&request)
+            .create_cluster_container(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -591,7 +727,8 @@ impl ControlApi for Control {
         &self,
         request: Request<UpdateClusterContainerRequest>,
     ) -> Result<Response<ClusterContainer>, Status> {
-        self.update_cluster_container(request.into_inner())
+        self.changed_by(&request)
+            .update_cluster_container(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -600,7 +737,8 @@ impl ControlApi for Control {
         &self,
         request: Request<RemoveClusterContainerRequest>,
     ) -> Result<Response<RemoveClusterContainerResponse>, Status> {
-        self.remove_cluster_container(request.into_inner())
+        self.changed_by(&request)
+            .remove_cluster_container(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -612,7 +750,8 @@ impl ControlApi for Control {
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = Caller::of(&request).peer().cloned();
-        let messages = self.watch(request.into_inner()).await?;
+        let person = person_of(&request);
+        let messages = rights::watched(self.watch(request.into_inner()).await?, person);
         Ok(Response::new(match caller {
             Some(peer) => watch::for_manager(messages, self.consensus.store().clone(), peer),
             None => messages,

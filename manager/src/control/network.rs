@@ -1,21 +1,24 @@
-//! Overlay networks, and who is on them.
+//! Networks of the cluster, and who is on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_proto::id::random_id;
+use swarm_proto::level;
 use swarm_proto::names::task_name;
+use swarm_proto::network::{Driver, without_prefix};
 use swarm_proto::v1::{
-    CreateNetworkRequest, GetNetworkRequest, ListNetworksRequest, ListNetworksResponse, Network,
-    NetworkDetail, NetworkPeer, NetworkService, NetworkTask, Node, ObjectKind,
-    RemoveNetworkRequest, RemoveNetworkResponse, Service, Task, object,
+    CreateNetworkRequest, GetNetworkRequest, IpamPool, ListNetworksRequest, ListNetworksResponse,
+    Network, NetworkDetail, NetworkPeer, NetworkService, NetworkSpec, NetworkTask, Node,
+    ObjectKind, RemoveNetworkRequest, RemoveNetworkResponse, Service, SubnetState, Task,
+    UpdateNetworkRequest, object,
 };
 use swarm_store::State;
 use tonic::Status;
 
 use super::filter::{NameMatch, any_of, check, passes};
 use super::page::Page;
-use super::{Control, bounded, create, error, found, remove, validate, written};
+use super::{Control, bounded, create, error, found, remove, update, validate, written};
 
 impl Control {
     pub(super) async fn get_network(
@@ -77,7 +80,15 @@ impl Control {
                 &network.id
             })?;
         networks.sort_by(|a, b| (a.name(), &a.id).cmp(&(b.name(), &b.id)));
+        let used = networks.iter().map(|network| {
+            let (used, all) = state.address_usage(&network.id);
+            (
+                network.id.clone(),
+                (used * 100).checked_div(all).unwrap_or(100) as u32,
+            )
+        });
         bounded(ListNetworksResponse {
+            used_percent: used.collect(),
             networks,
             next_page_token,
         })
@@ -87,20 +98,36 @@ impl Control {
         &self,
         request: CreateNetworkRequest,
     ) -> Result<Network, Status> {
-        let mut spec = request
+        let spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the network's spec is missing"))?;
-        let mtu = validate::network_spec(&spec).map_err(error::invalid)?;
-        "overlay".clone_into(&mut spec.driver);
-        let id = random_id();
-        let new = Network {
-            id: id.clone(),
-            spec: Some(spec),
-            mtu,
-            ..Network::default()
-        };
+        let new = creation(spec)?;
+        let id = new.id.clone();
         let state = self
             .write(vec![create(object::Object::Network(new))])
+            .await?;
+        written(state.network(&id), "network", &id)
+    }
+
+    pub(super) async fn update_network(
+        &self,
+        request: UpdateNetworkRequest,
+    ) -> Result<Network, Status> {
+        let state = self.state().await?;
+        let id = network_id(&state, &request.r#ref)?;
+        if let Some(old) = state.node_older_than(level::NETWORKS) {
+            return Err(Status::failed_precondition(format!(
+                "node {} could not follow a change of a network: upgrade its swarmd first",
+                old.hostname
+            )));
+        }
+        let new = changed(
+            found(state.network(&id), "network", &id)?,
+            request,
+            state.index(),
+        )?;
+        let state = self
+            .write(vec![update(object::Object::Network(new))])
             .await?;
         written(state.network(&id), "network", &id)
     }
@@ -115,6 +142,86 @@ impl Control {
             .await?;
         Ok(RemoveNetworkResponse { id })
     }
+}
+
+/// A network that is not there yet.
+pub(super) fn creation(mut spec: NetworkSpec) -> Result<Network, Status> {
+    let mtu = validate::network_spec(&spec).map_err(error::invalid)?;
+    if spec.driver.is_empty() {
+        "overlay".clone_into(&mut spec.driver);
+    }
+    if let Some(policy) = &mut spec.policy {
+        policy.allow = policy.rules().map(|rule| rule.to_string()).collect();
+    }
+    Ok(Network {
+        id: random_id(),
+        spec: Some(spec),
+        mtu,
+        ..Network::default()
+    })
+}
+
+/// The network as the request wants it. `index` is that of the state.
+fn changed(
+    mut network: Network,
+    request: UpdateNetworkRequest,
+    index: u64,
+) -> Result<Network, Status> {
+    let name = network.name().to_owned();
+    let refused = |why: &str| Err(Status::failed_precondition(format!("network {name} {why}")));
+    let spec = network.spec.get_or_insert_default();
+    if request.allow_all {
+        spec.policy = None;
+    }
+    for text in &request.allow_rm {
+        let rule = validate::rule(text).map_err(error::invalid)?.to_string();
+        match spec
+            .policy
+            .as_mut()
+            .filter(|policy| policy.allow.contains(&rule))
+        {
+            Some(policy) => policy.allow.retain(|other| *other != rule),
+            None => {
+                return refused(&format!(
+                    "has no rule {rule}: `swarm network inspect {name}` lists its rules"
+                ));
+            }
+        }
+    }
+    for text in &request.allow_add {
+        let rule = validate::rule(text).map_err(error::invalid)?;
+        spec.policy
+            .get_or_insert_default()
+            .allow
+            .push(rule.to_string());
+    }
+    if let Some(policy) = &mut spec.policy {
+        policy.allow.sort();
+        policy.allow.dedup();
+    }
+    validate::network_spec(spec).map_err(error::invalid)?;
+    if request.rotate_keys {
+        if !spec.is_encrypted() {
+            return refused("is not encrypted: it has no keys");
+        }
+        network.key_generation = index;
+    }
+    for pool in request.subnets_add {
+        if spec.ingress {
+            return refused(
+                "leads to published ports, and cannot grow: remove it and make a larger one with --ingress",
+            );
+        } else if pool != IpamPool::default() {
+            validate::pools(spec, std::slice::from_ref(&pool)).map_err(error::invalid)?;
+        } else if spec.no_ipv4 || spec.kind() == Driver::Macvlan {
+            return refused("takes no subnet from the cluster's pool: name one");
+        }
+        network.subnets.push(SubnetState {
+            pool: Some(pool),
+            vni: 0,
+        });
+    }
+    Ok(network)
 }
 
 pub(super) fn network_id(state: &State, reference: &str) -> Result<String, Status> {
@@ -214,10 +321,6 @@ fn vtep(node: &Node) -> &str {
         .map_or("", |description| description.data_path_addr.as_str())
 }
 
-fn without_prefix(addr: &str) -> &str {
-    addr.split_once('/').map_or(addr, |(addr, _)| addr)
-}
-
 #[cfg(test)]
 mod tests {
     use swarm_proto::v1::{Annotations, Filters, IpamOptions, IpamPool, NetworkSpec};
@@ -226,8 +329,8 @@ mod tests {
     use tonic::Code;
 
     use super::super::testing::Bench;
-    use super::super::validate::MTU_OPTION;
     use super::*;
+    use swarm_proto::network::option::MTU;
 
     fn spec(name: &str, subnets: &[&str]) -> NetworkSpec {
         NetworkSpec {
@@ -267,9 +370,7 @@ mod tests {
     async fn a_network_gets_its_driver_and_mtu() {
         let bench = Bench::new();
         let mut wanted = spec("net", &["10.50.1.0/24"]);
-        wanted
-            .driver_opts
-            .insert(MTU_OPTION.to_owned(), "1400".to_owned());
+        wanted.driver_opts.insert(MTU.to_owned(), "1400".to_owned());
         let network = make(&bench, wanted).await.unwrap();
         assert_eq!(network.mtu, 1400);
         assert_eq!(network.spec.as_ref().unwrap().driver, "overlay");

@@ -6,7 +6,7 @@ use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
     ContainerSpec, ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse,
-    NodeDescription, ObjectKind, Task, TaskState,
+    NodeDescription, ObjectKind, ReportUsageResponse, Task, TaskState, UsageReport,
 };
 use swarm_store::{State, files_of};
 use tonic::{Request, Response, Status};
@@ -73,6 +73,19 @@ fn find(state: &State, container: &ContainerSpec, what: &str, name: &str) -> Opt
 
 #[tonic::async_trait]
 impl Tasks for Control {
+    async fn report_usage(
+        &self,
+        request: Request<UsageReport>,
+    ) -> Result<Response<ReportUsageResponse>, Status> {
+        let node_id = node_of(&request)?.to_string();
+        self.take_usage(UsageReport {
+            node_id,
+            ..request.into_inner()
+        })
+        .await
+        .map(Response::new)
+    }
+
     async fn forgotten(
         &self,
         request: Request<ForgottenRequest>,

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use swarm_proto::defaults::{API_PORT, DATA_PATH_PORT, INGRESS_NETWORK};
 use swarm_proto::id::random_id;
+use swarm_proto::network::tunnel_port;
 use swarm_proto::v1::{
     Annotations, Network, NetworkSpec, Node, PortConfig, PortProtocol, PublishMode, ServiceSpec,
     StoreAction, TakenPort, object, service_mode,
@@ -39,18 +40,23 @@ pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<Store
     needed.then(|| {
         create(object::Object::Network(Network {
             id: random_id(),
-            spec: Some(NetworkSpec {
-                annotations: Some(Annotations {
-                    name: free.next().unwrap_or_default(),
-                    ..Annotations::default()
-                }),
-                driver: "overlay".to_owned(),
-                ingress: true,
-                ..NetworkSpec::default()
-            }),
+            spec: Some(default_ingress(free.next().unwrap_or_default())),
             ..Network::default()
         }))
     })
+}
+
+/// The ingress network that nobody has asked for.
+pub(super) fn default_ingress(name: String) -> NetworkSpec {
+    NetworkSpec {
+        annotations: Some(Annotations {
+            name,
+            ..Annotations::default()
+        }),
+        driver: "overlay".to_owned(),
+        ingress: true,
+        ..NetworkSpec::default()
+    }
 }
 
 /// Refuses ports that cannot be had: what another program of a node has, and what a service holds on every node.
@@ -71,7 +77,9 @@ pub(super) fn check(
             data_path
         };
         let own = match port.protocol() {
-            PortProtocol::Udp => port.published_port == data_path,
+            PortProtocol::Udp => {
+                [data_path, tunnel_port(data_path as u16).into()].contains(&port.published_port)
+            }
             _ => port.published_port == u32::from(API_PORT),
         };
         if own {

@@ -17,7 +17,7 @@ pub(super) const NAMES: [&str; 5] = [
 ];
 
 /// What these options need of the cluster.
-fn needed(options: &HostOptions) -> Vec<&'static str> {
+pub(super) fn needed(options: &HostOptions) -> Vec<&'static str> {
     let mut devices = options.devices.iter();
     let asked = [
         options.privileged,

@@ -9,7 +9,13 @@ pub(super) fn cluster(cluster: &mut Cluster) {
     if let Some(root) = &mut cluster.root_ca {
         root.key_pem.clear();
         root.join_tokens = None;
+        root.next.iter_mut().for_each(|next| next.key_pem.clear());
     }
+    cluster.unlock_key.clear();
+    cluster
+        .backup_schedule
+        .iter_mut()
+        .for_each(|schedule| schedule.key.clear());
 }
 
 pub(super) fn service(service: &mut Service) {

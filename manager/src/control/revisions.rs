@@ -126,6 +126,7 @@ mod tests {
         spec.mode = Some(ServiceMode {
             mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                 replicas: Some(replicas),
+                autoscale: None,
             })),
         });
         spec

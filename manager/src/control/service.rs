@@ -357,15 +357,14 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
             ));
         }
     }
+    // A task is on its node's bridge without asking for it.
+    task.networks.retain(|network| network.target != "bridge");
     let mut seen = HashSet::new();
     for network in &mut task.networks {
         let id = state
             .resolve(ObjectKind::Network, &network.target)
             .map_err(|missing| match network.target.as_str() {
-                // Docker has these on every node.
-                name @ ("none" | "bridge") => Status::unimplemented(format!(
-                    "--network {name} is not available yet: give an overlay network, or leave the flag out"
-                )),
+                "none" => Status::unimplemented("--network none is not available for services: give a network that was made with --internal"),
                 _ => error::resolve(missing),
             })?;
         if state.ingress_network() == Some(id.as_str()) {
@@ -608,6 +607,7 @@ mod tests {
         more.mode = Some(ServiceMode {
             mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                 replicas: Some(3),
+                autoscale: None,
             })),
         });
         let updated = update(version, more.clone()).await.unwrap();

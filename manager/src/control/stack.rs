@@ -65,14 +65,16 @@ impl Control {
             wanted.add(part);
         }
         wanted.check()?;
-        self.carry_out(wanted.dry_run, 0, |state, now| wanted.plan(state, now))
-            .await
+        self.carry_out(&wanted.stack, wanted.dry_run, 0, |state, now| {
+            wanted.plan(state, now)
+        })
+        .await
     }
 
     pub(super) async fn undo_stack(&self, request: UndoStackRequest) -> Result<StackPlan, Status> {
         let state = self.state().await?;
         let undone = plan::last_to_undo(&state, &request.name)?;
-        self.carry_out(request.dry_run, undone, |state, now| {
+        self.carry_out(&request.name, request.dry_run, undone, |state, now| {
             plan::back(state, &request.name, undone, now)
         })
         .await
@@ -106,6 +108,7 @@ impl Control {
     /// Plans, and writes what was planned with the way back from it. `undoes` is the deployment that is taken back.
     async fn carry_out(
         &self,
+        stack: &str,
         dry_run: bool,
         undoes: u64,
         plan: impl Fn(&Arc<State>, Duration) -> Result<Planned, Status>,
@@ -113,6 +116,9 @@ impl Control {
         for attempt in 1.. {
             let state = self.state().await?;
             state.allows(5).map_err(Status::failed_precondition)?;
+            if let Some(person) = &self.person {
+                super::rights::check_stack(&state, person, stack)?;
+            }
             let now = (self.clock)();
             let mut planned = plan(&state, now)?;
             // Taking back what cannot be had back is a deployment, too: the one before is next.
@@ -302,7 +308,7 @@ mod tests {
         parts.into_iter().for_each(|part| wanted.add(part));
         wanted.check()?;
         let plan = |state: &Arc<State>, now| wanted.plan(state, now);
-        bench.control.carry_out(false, 0, plan).await
+        bench.control.carry_out("shop", false, 0, plan).await
     }
 
     async fn undo(bench: &Bench) -> Result<StackPlan, Status> {

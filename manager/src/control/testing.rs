@@ -65,6 +65,7 @@ pub(super) fn cluster(id: &str) -> Cluster {
                 worker: token(),
                 manager: token(),
             }),
+            ..Default::default()
         }),
         ..swarm_store::testing::cluster(id)
     }

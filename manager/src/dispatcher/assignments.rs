@@ -9,18 +9,22 @@
 //! what it holds alone. Nothing is rescanned but a network that is new to a node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use ipnet::IpNet;
 use prost::Message as _;
 use swarm_proto::level;
+use swarm_proto::network::{
+    INGRESS_IPV6, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
+};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::assignment_change::Change as Kind;
 use swarm_proto::v1::{
     AssignmentChange, Assignments, AssignmentsType, Endpoint, EndpointEntry, EndpointKey, Network,
-    Node, PortConfig, PublishMode, Service, ServiceEntry, ServiceKey, Task, TaskState,
+    NetworkSpec, Node, Peer, PortConfig, PublishMode, Service, ServiceEntry, ServiceKey, Task,
+    TaskState,
 };
 use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId, pack};
 use swarm_store::{Change, Event, State};
@@ -113,6 +117,43 @@ pub(super) fn networks_of(task: &Task) -> impl Iterator<Item = NetworkId> {
 
 // --- Rows ------------------------------------------------------------------------
 
+/// What all rows of a node say of it: where their packets go. `None` if it can take none.
+fn whereabouts(node: &Node, encrypted: bool) -> Option<EndpointEntry> {
+    let known = node.description.as_ref()?;
+    if known.data_path_addr.is_empty() {
+        return None;
+    }
+    let mut vtep = known.data_path_addr.clone();
+    let mut peer = Peer {
+        hostname: known.hostname.clone(),
+        ..Peer::default()
+    };
+    if encrypted {
+        let labels = node
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.annotations.as_ref());
+        let told = labels.and_then(|named| named.labels.get(TUNNEL_ENDPOINT));
+        // Behind NAT, managers see a node at another address than its own.
+        let seen = node.status.as_ref().map(|status| &status.addr);
+        let seen = seen.filter(|addr| addr.parse::<IpAddr>().is_ok_and(|addr| !addr.is_loopback()));
+        peer.tunnel_endpoints = [told, Some(&vtep), seen]
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
+        peer.tunnel_endpoints.dedup();
+        peer.tunnel_key = known.tunnel_key.clone();
+        vtep = mesh_addr(&node.id).to_string();
+    }
+    Some(EndpointEntry {
+        node_id: node.id.clone(),
+        vtep,
+        peer: (!known.tunnel_key.is_empty()).then_some(peer),
+        ..EndpointEntry::default()
+    })
+}
+
 /// The row of a task in the table of a network; `None` if it has none.
 fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEntry> {
     if !is_assigned(task) {
@@ -121,10 +162,18 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
     let mut attachments = task.networks.iter();
     let attachment = attachments.find(|attachment| attachment.network_id == network.id)?;
     let addr = attachment.addresses.first()?;
-    let node = state.node(&task.node_id)?.description.as_ref()?;
-    if node.data_path_addr.is_empty() {
-        return None;
-    }
+    let place = whereabouts(
+        state.node(&task.node_id)?,
+        network.is(NetworkSpec::is_encrypted),
+    )?;
+    let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
+    // Who has IPv6 anywhere is published over IPv6, too.
+    let addr6 = match attachment.ingress
+        && (network.is(|spec| spec.ipv6) || addresses.any(|addr| is_ipv6(addr)))
+    {
+        true => embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string(),
+        false => attachment.addresses.get(1).cloned().unwrap_or_default(),
+    };
     let wanted = task.desired_state <= TaskState::Running as i32;
     let healthy = task.status.as_ref().is_some_and(|status| status.healthy);
     Some(EndpointEntry {
@@ -132,18 +181,17 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
         slot: task.slot,
-        node_id: task.node_id.clone(),
         addr: addr.clone(),
-        vtep: node.data_path_addr.clone(),
+        addr6,
         aliases: attachment.aliases.clone(),
         vni: vni_of(network, addr),
-        ready: wanted && healthy && task.state() == TaskState::Running,
+        ready: wanted && healthy && !task.sidelined && task.state() == TaskState::Running,
         draining: !wanted,
         ports: match attachment.ingress {
             true => open_ports(task.endpoint.as_ref()),
             false => Vec::new(),
         },
-        ..EndpointEntry::default()
+        ..place
     })
 }
 
@@ -158,8 +206,7 @@ fn open_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
 fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
     let place = node.ingress.as_ref()?;
     let addr = place.addresses.first()?;
-    let vtep = &node.description.as_ref()?.data_path_addr;
-    if place.network_id != network.id || vtep.is_empty() {
+    if place.network_id != network.id {
         return None;
     }
     let labels = node
@@ -167,29 +214,31 @@ fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
         .iter()
         .filter_map(|spec| spec.annotations.as_ref());
     let labels = labels.flat_map(|annotations| &annotations.labels);
-    let addresses = labels.filter(|(_, value)| value.parse::<Ipv4Addr>().is_ok());
+    let addresses = labels.filter(|(_, value)| value.parse::<IpAddr>().is_ok());
     Some(EndpointEntry {
         network_id: network.id.clone(),
         task_id: node.id.clone(),
-        node_id: node.id.clone(),
         addr: addr.clone(),
-        vtep: vtep.clone(),
         vni: vni_of(network, addr),
         addresses: (addresses.map(|(key, value)| (key.clone(), value.clone()))).collect(),
-        ..EndpointEntry::default()
+        ..whereabouts(node, network.is(NetworkSpec::is_encrypted))?
     })
 }
 
 /// The network on which a node has a place of its own that it needs now.
 pub(super) fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
-    let place = state.node(node)?.ingress.as_ref()?;
-    (state.publishes()).then(|| NetworkId::from(&place.network_id))
+    let node = state.node(node)?;
+    let place = node.ingress.as_ref()?;
+    let level = node
+        .description
+        .as_ref()
+        .map_or(0, |known| known.feature_level);
+    (state.publishes() && level >= place.level).then(|| NetworkId::from(&place.network_id))
 }
 
 /// The VNI of the subnet that the address is in.
 fn vni_of(network: &Network, addr: &str) -> u32 {
-    let plain = addr.split_once('/').map_or(addr, |(plain, _)| plain);
-    let Ok(addr) = plain.parse::<IpAddr>() else {
+    let Ok(addr) = without_prefix(addr).parse::<IpAddr>() else {
         return 0;
     };
     let holds = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&addr));
@@ -219,18 +268,12 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
     }
     let mut attachments = spec.task.iter().flat_map(|task| &task.networks);
     let attachment = attachments.find(|attachment| attachment.target == network)?;
-    let mut vips = service
-        .endpoint
-        .iter()
+    let vips = endpoint
+        .into_iter()
         .flat_map(|endpoint| &endpoint.virtual_ips);
-    let vip = vips
-        .find(|vip| vip.network_id == network)
-        .map(|vip| vip.addr.as_str());
-    let plain = |addr: &str| {
-        addr.split_once('/')
-            .map_or(addr, |(plain, _)| plain)
-            .to_owned()
-    };
+    let mut vips = vips
+        .filter(|vip| vip.network_id == network)
+        .map(|vip| without_prefix(&vip.addr).to_owned());
     Some(ServiceEntry {
         network_id: network.to_owned(),
         service_id: service.id.clone(),
@@ -238,7 +281,8 @@ fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
             .annotations
             .as_ref()
             .map_or_else(String::new, |named| named.name.clone()),
-        vip: vip.map_or_else(String::new, plain),
+        vip: vips.next().unwrap_or_default(),
+        vip6: vips.next().unwrap_or_default(),
         aliases: attachment.aliases.clone(),
         ports: Vec::new(),
     })
@@ -377,12 +421,9 @@ impl Delta {
                     {
                         touch((&place.network_id).into(), Row::Endpoint(event.id().into()));
                     }
-                    let vtep = |node: &Node| {
-                        node.description
-                            .as_ref()
-                            .map(|known| known.data_path_addr.clone())
-                    };
-                    if old.as_deref().map(vtep) == new.as_deref().map(vtep) {
+                    let place =
+                        |node: &Node| [false, true].map(|encrypted| whereabouts(node, encrypted));
+                    if old.as_deref().map(place) == new.as_deref().map(place) {
                         continue;
                     }
                     for task in next.tasks_on_node(event.id()) {

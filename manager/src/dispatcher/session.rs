@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{Stream, TryStreamExt as _};
+use parking_lot::Mutex;
 use prost::Message as _;
 use swarm_identity::Caller;
 use swarm_proto::defaults::REPORTS_AHEAD;
@@ -24,7 +25,7 @@ use swarm_proto::v1::{
     Registered, StatusAck, StatusReport, StoreAction, TaskStatusUpdate, agent_message,
     dispatcher_server, manager_message, store_action,
 };
-use swarm_proto::{NodeId, SessionId};
+use swarm_proto::{NodeId, SessionId, level};
 use swarm_store::{Consensus, ReadError, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -110,6 +111,7 @@ impl dispatcher_server::Dispatcher for Sessions {
             remote: swarm_identity::remote_addr(&request),
             node_id: node_id.clone(),
             outbound,
+            withheld: Mutex::default(),
             awaited: AtomicU64::new(0),
             sent: AtomicU64::new(0),
         };
@@ -129,6 +131,8 @@ struct Session {
     outbound: Outbound,
     /// The newest revision sent that takes a task out of balancing: the leader may wait for it.
     awaited: AtomicU64,
+    /// The node's description, while a part of it waits for the last manager to be upgraded.
+    withheld: Mutex<Option<Box<NodeDescription>>>,
     /// The newest revision sent: the hub may wait for it.
     sent: AtomicU64,
 }
@@ -182,6 +186,10 @@ impl Session {
             ));
         };
         let state = self.member_state().await?;
+        if state.is_gathering() {
+            // It would be told that it has no tasks.
+            return Err(Status::unavailable(crate::adoption::GATHERING));
+        }
         if let Some(described) = register.description {
             self.describe(&state, described).await?;
         }
@@ -226,6 +234,15 @@ impl Session {
         read.map_err(|error: ReadError| Status::unavailable(error.to_string()))
     }
 
+    /// With another node's WireGuard key, this one could cut it off.
+    fn is_anothers(&self, state: &State, key: &[u8]) -> bool {
+        let others = state.nodes().filter(|node| node.id != *self.node_id);
+        !key.is_empty()
+            && others
+                .filter_map(|node| node.description.as_ref())
+                .any(|known| known.tunnel_key == key)
+    }
+
     /// Has the node's description and address written, if they are news.
     async fn describe(&self, state: &State, mut described: NodeDescription) -> Result<(), Status> {
         if described.encoded_len() > DESCRIPTION_MAX {
@@ -234,13 +251,18 @@ impl Session {
                 described.encoded_len()
             )));
         }
-        if state.feature_level() < 2 {
-            // Older managers would not keep them, and all must have one state.
+        // Older managers would not keep these, and all must have one state.
+        let level = state.feature_level();
+        *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
+        if level < level::NETWORKS || self.is_anothers(state, &described.tunnel_key) {
+            described.tunnel_key.clear();
+        }
+        if level < 2 {
             described.taken_ports.clear();
         }
         let addr = self
             .remote
-            .map(|remote| remote.ip().to_string())
+            .map(|remote| remote.ip().to_canonical().to_string())
             .unwrap_or_default();
         let known = state.node(&self.node_id);
         let known_addr = known.and_then(|node| Some(node.status.as_ref()?.addr.as_str()));
@@ -356,7 +378,13 @@ impl Session {
                     | agent_message::Message::Description(_)),
                 ) => waiting.push_back(said),
                 // Of a kind that comes later: it says at least that the agent is alive.
-                Some(agent_message::Message::Heartbeat(_)) | None => {}
+                Some(agent_message::Message::Heartbeat(_)) | None => {
+                    let upgraded = |_: &mut _| {
+                        waiting.is_empty() && self.store_state().feature_level() >= level::NETWORKS
+                    };
+                    let whole = self.withheld.lock().take_if(upgraded);
+                    waiting.extend(whole.map(|whole| agent_message::Message::Description(*whole)));
+                }
             }
             self.sessions.liveness.heard(&self.node_id, revision);
         }

@@ -285,6 +285,7 @@ mod tests {
                 events: applied.events.into(),
                 state: self.state.clone().into(),
                 at: None,
+                author: None,
             };
             self.waiting.observe(&change, self.now);
             index

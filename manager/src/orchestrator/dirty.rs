@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use swarm_proto::Shared;
 use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::replace::{same_container, same_host_ports};
-use swarm_proto::v1::{Service, Task, TaskSpec, UpdateConfig};
+use swarm_proto::v1::{MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder};
 
 /// How the service's tasks are replaced: by its way to update, or to go back; or the default one.
 pub(crate) fn config(service: &Service) -> UpdateConfig {
@@ -18,6 +18,34 @@ pub(crate) fn config(service: &Service) -> UpdateConfig {
         parallelism: UPDATE_PARALLELISM,
         ..UpdateConfig::default()
     })
+}
+
+/// How a task makes way for its like on another node: as in an update, if the service says how that goes. Otherwise the
+/// new one starts first, unless there is a sign that two must not run at once.
+pub(crate) fn move_order(service: &Service) -> UpdateOrder {
+    let spec = service.spec.as_ref();
+    if let Some(config) = spec.and_then(|spec| spec.update) {
+        return config.order();
+    }
+    let is_alone = spec
+        .and_then(|spec| spec.task.as_ref())
+        .is_some_and(|task| {
+            let mut mounts = task
+                .container
+                .iter()
+                .flat_map(|container| &container.mounts);
+            task.stops_after().is_some()
+                || mounts.any(|mount| !mount.read_only && mount.r#type() != MountType::Tmpfs)
+                || task
+                    .networks
+                    .iter()
+                    .any(|network| network.slot_addresses().next().is_some())
+        });
+    if is_alone {
+        UpdateOrder::StopFirst
+    } else {
+        UpdateOrder::StartFirst
+    }
 }
 
 /// The task must be replaced, because what runs is not what the service's spec says.

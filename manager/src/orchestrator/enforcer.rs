@@ -3,7 +3,7 @@
 //! A node that is drained or no longer meets the service's constraints loses
 //! its tasks; so does one that is silent, has left or was removed.
 
-use swarm_proto::v1::{Node, NodeAvailability, Service, Task};
+use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
 use swarm_store::State;
 
 use super::view::{availability, is_lost};
@@ -36,4 +36,23 @@ pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint])
         && state
             .node(&task.node_id)
             .is_none_or(|node| !may_stay(node, constraints))
+}
+
+/// The task runs, and is to go on until its like on another node takes over: see [`super::moves`].
+pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
+    let is_replica = task.slot > 0 && task.run == 0 && task.state() == TaskState::Running;
+    is_replica
+        && state.node(&task.node_id).is_some_and(|node| {
+            let is_asked = match availability(node) {
+                NodeAvailability::Drain => {
+                    node.spec.as_ref().is_some_and(|spec| spec.rolling_drain)
+                }
+                _ => task.moving,
+            };
+            is_asked
+                && !is_lost(node)
+                && constraints
+                    .iter()
+                    .all(|constraint| constraint.matches(node))
+        })
 }

@@ -26,7 +26,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
     let mut made = 0;
     for node in pass.state.nodes() {
         let tasks = by_node.remove(node.id.as_str()).unwrap_or_default();
-        if !may_stay(node, &pass.constraints) || !fits(node, pass.service) {
+        let is_awaited = tasks.iter().any(|task| pass.keeps(task));
+        if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
             stop(pass, &tasks);
             continue;
         }

@@ -170,7 +170,8 @@ fn on_nodes<'a>(
     for node in pass.state.nodes() {
         let tasks = places.remove(node.id.as_str()).unwrap_or_default();
         let place = Place::Node(&node.id);
-        if !may_stay(node, &pass.constraints) || !fits(node, pass.service) {
+        let is_awaited = tasks.iter().any(|task| pass.keeps(task));
+        if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
             for task in tasks.iter().filter(|task| is_wanted(task)) {
                 pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
             }

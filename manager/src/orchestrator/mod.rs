@@ -18,19 +18,25 @@ use swarm_store::State;
 
 use crate::leader::ActionGroup;
 
+pub(crate) mod autoscale;
 mod dependencies;
 mod dirty;
 mod enforcer;
 mod global;
+pub(crate) mod growth;
 mod job;
+mod moves;
 mod reaper;
 mod replicated;
 mod restart;
 pub mod roles;
 pub(crate) mod run;
+pub mod silence;
 mod slot;
 mod update;
 pub mod view;
+
+pub(crate) use dirty::move_order;
 
 /// New tasks of one service that are made in one pass; the rest follow in the next.
 const CREATE_MAX: usize = 4096;
@@ -91,6 +97,8 @@ pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> D
             // A job has a new run instead of an update.
             if let Some(slots) = slots {
                 update::decide(&mut pass, &slots);
+                moves::decide(&mut pass, &slots);
+                moves::sideline(&mut pass, &slots);
             }
         }
     }
@@ -121,5 +129,7 @@ fn task_id(action: &StoreAction) -> Option<&str> {
 
 #[cfg(test)]
 mod job_test;
+#[cfg(test)]
+mod moves_test;
 #[cfg(test)]
 mod rules_test;

@@ -7,7 +7,7 @@ use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
 use super::slot::{Pass, Place, Slot};
-use super::view::{desire, give_up, is_good, is_live};
+use super::view::{desire, give_up, is_good, is_live, on_lost_node};
 use super::{CREATE_MAX, Decision};
 
 /// Brings the service to `replicas` slots. New ones take the lowest free numbers.
@@ -25,7 +25,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         }
     }
     let wanted = usize::try_from(replicas).unwrap_or(usize::MAX);
-    for number in surplus(&slots, slots.len().saturating_sub(wanted)) {
+    for number in surplus(pass.state, &slots, slots.len().saturating_sub(wanted)) {
         let gone = slots.remove(&number).unwrap_or_default();
         let group = gone.iter().map(|task| desire(task, TaskState::Remove));
         pass.decision.push(group.collect());
@@ -49,14 +49,17 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
 
 /// Which slots to give up: first those that do not run, then those on nodes with
 /// the most tasks of the service, then the highest numbers.
-fn surplus(slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
+fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
     if count == 0 {
         return Vec::new();
     }
     let mut idle = Vec::new();
     let mut by_node: HashMap<&str, Vec<u64>> = HashMap::new();
     for (&number, tasks) in slots {
-        match tasks.iter().find(|task| is_good(task)) {
+        match tasks
+            .iter()
+            .find(|task| is_good(task) && !on_lost_node(state, task))
+        {
             Some(task) => by_node.entry(&task.node_id).or_default().push(number),
             None => {
                 let live = tasks.iter().any(|task| is_live(task));

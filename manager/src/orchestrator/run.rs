@@ -282,7 +282,13 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
         // An update may have to make room for it.
         let status = task.status.as_ref().filter(|_| task.node_id.is_empty());
         let waits = status.is_some_and(|status| status.reason.is_some());
-        (task.desired_state, milestone, waits, is_good(task))
+        (
+            task.desired_state,
+            task.moving,
+            milestone,
+            waits,
+            is_good(task),
+        )
     };
     seen(old) != seen(new)
 }
@@ -298,6 +304,7 @@ fn goes_as_wanted(state: &State, old: Option<&Task>, new: Option<&Task>) -> bool
         return false;
     };
     let comes_forward = old.desired_state == new.desired_state
+        && !new.moving
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
         && (is_good(new) || !is_good(old));

@@ -16,7 +16,7 @@ use super::restart::{self, Next};
 use super::view::{
     create, created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, report,
 };
-use super::{Decision, Ids, dirty, enforcer};
+use super::{Decision, Ids, dirty, enforcer, silence};
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
@@ -70,8 +70,10 @@ pub(crate) struct Slot<'a> {
     pub(crate) tasks: Vec<&'a Arc<Task>>,
     /// The live task made from (the like of) the newest spec, if it stays.
     pub(crate) clean: Option<&'a Arc<Task>>,
-    /// The live task made from an older spec, if it stays.
+    /// The live task that is to be replaced, if it stays for now: it has an older spec, or is moving.
     pub(crate) dirty: Option<&'a Arc<Task>>,
+    /// That task has the newest spec: it is only on the wrong node.
+    pub(crate) moves: bool,
     /// A successor was made in this pass.
     pub(crate) renewed: bool,
     /// A new task may come here (not to a paused node of a global service).
@@ -111,6 +113,25 @@ impl<'a> Pass<'a> {
         dirty::is_dirty(task, self.service, &self.compared)
     }
 
+    /// Whether the task is waited for, although its node is down.
+    pub(crate) fn keeps(&mut self, task: &Task) -> bool {
+        let until = silence::kept_until(self.state, task, self.now);
+        until.inspect(|until| self.decision.wake(*until)).is_some()
+    }
+
+    /// The task stands in the way of the next one of its slot: it may still run.
+    fn occupies(&self, task: &Task) -> bool {
+        occupies(self.state, task) || silence::runs_until(self.state, task) > Some(self.now)
+    }
+
+    /// How this task makes way for the next one.
+    fn order_for(&self, old: &Task) -> UpdateOrder {
+        match self.is_dirty(old) {
+            true => self.order,
+            false => dirty::move_order(self.service),
+        }
+    }
+
     /// Puts the first tasks of slots into the decision.
     pub(crate) fn create_new(&mut self) {
         let mut new = std::mem::take(&mut self.new).into_iter();
@@ -131,7 +152,7 @@ impl<'a> Pass<'a> {
 
     /// The first task of an empty slot.
     pub(crate) fn fill(&mut self, place: Place<'a>, tasks: Vec<&'a Arc<Task>>) -> Slot<'a> {
-        let waits = tasks.iter().any(|task| occupies(self.state, task));
+        let waits = tasks.iter().any(|task| self.occupies(task));
         match place {
             Place::Number(slot) if !waits && self.held.is_none() => {
                 let id = (self.ids)().into();
@@ -147,6 +168,7 @@ impl<'a> Pass<'a> {
             tasks,
             clean: None,
             dirty: None,
+            moves: false,
             renewed: true,
             may_start: true,
             touched: true,
@@ -160,9 +182,16 @@ impl<'a> Pass<'a> {
         &mut self,
         place: Place<'a>,
         mut tasks: Vec<&'a Arc<Task>>,
-        may_start: bool,
+        mut may_start: bool,
     ) -> Slot<'a> {
         sort_by_age(&mut tasks);
+        for until in tasks
+            .iter()
+            .filter_map(|task| silence::runs_until(self.state, task))
+            .filter(|until| *until > self.now)
+        {
+            self.decision.wake(until);
+        }
         let mut group: ActionGroup = Vec::new();
         let (mut clean, mut dirty): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
         let mut stopped_now = Vec::new();
@@ -173,9 +202,15 @@ impl<'a> Pass<'a> {
             {
                 continue;
             }
-            if !is_live(task) || enforcer::must_leave(self.state, task, &self.constraints) {
+            let is_moving = enforcer::is_moving(self.state, task, &self.constraints);
+            let is_kept = self.keeps(task);
+            // Nor does an update put another beside it.
+            may_start &= !is_kept;
+            let stays =
+                is_moving || is_kept || !enforcer::must_leave(self.state, task, &self.constraints);
+            if !is_live(task) || !stays {
                 stopped_now.push(task);
-            } else if self.is_dirty(task) {
+            } else if is_moving || self.is_dirty(task) {
                 dirty.push(task);
             } else {
                 clean.push(task);
@@ -187,7 +222,7 @@ impl<'a> Pass<'a> {
         stopped_now.append(&mut clean);
         stopped_now.append(&mut dirty);
         if let (Some(new), Some(old)) = (keep_clean, keep_dirty)
-            && self.old_may_go(new)
+            && self.old_may_go(old, new)
         {
             stopped_now.push(old);
             keep_dirty = None;
@@ -203,6 +238,7 @@ impl<'a> Pass<'a> {
             tasks,
             clean: keep_clean,
             dirty: keep_dirty,
+            moves: keep_dirty.is_some_and(|task| !self.is_dirty(task)),
             renewed: false,
             may_start,
             touched: false,
@@ -219,7 +255,7 @@ impl<'a> Pass<'a> {
             }
         } else if let Some(task) = keep_clean.or(keep_dirty)
             && task.desired_state() < TaskState::Running
-            && !stopped_now.iter().any(|task| occupies(self.state, task))
+            && !stopped_now.iter().any(|task| self.occupies(task))
         {
             group.extend(self.release(task, &slot));
         }
@@ -234,17 +270,22 @@ impl<'a> Pass<'a> {
         let mut waits = slot
             .tasks
             .iter()
-            .any(|task| !is_wanted(task) && occupies(self.state, task));
+            .any(|task| !is_wanted(task) && self.occupies(task));
         if let Some(old) = slot.dirty
-            && self.order == UpdateOrder::StopFirst
+            && self.order_for(old) == UpdateOrder::StopFirst
         {
             // What runs is stopped when the next one is ready: an image may take minutes, or not be there at all.
-            let runs_on = old.state() == TaskState::Running && !self.takes_the_old_place();
+            let in_the_way = if slot.moves {
+                self.has_slot_addresses()
+            } else {
+                self.takes_the_old_place()
+            };
+            let runs_on = old.state() == TaskState::Running && !in_the_way;
             if !runs_on {
                 group.push(desire(old, TaskState::Shutdown));
             }
             // Without a node it has nothing to stop.
-            waits |= runs_on || (old.state() >= TaskState::Assigned && occupies(self.state, old));
+            waits |= runs_on || (old.state() >= TaskState::Assigned && self.occupies(old));
         }
         let succession = self
             .failed_beside(slot)
@@ -254,13 +295,15 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the task of the old spec is no longer needed beside the new one, or stands in its way.
-    fn old_may_go(&self, new: &Task) -> bool {
+    fn old_may_go(&self, old: &Task, new: &Task) -> bool {
         let status = new.status.as_ref();
         let waits = status.and_then(|status| status.reason.as_ref());
         let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
-        let has_no_place = new.node_id.is_empty()
+        // One that moves would make room only where nobody is to go.
+        let has_no_place = !enforcer::is_moving(self.state, old, &self.constraints)
+            && new.node_id.is_empty()
             && waits.is_some_and(|reason| !held.contains(&reason.code.as_str()));
-        match self.order {
+        match self.order_for(old) {
             UpdateOrder::StartFirst => is_good(new) || (has_no_place && self.takes_the_old_place()),
             UpdateOrder::StopFirst => {
                 new.desired_state() >= TaskState::Running
@@ -270,21 +313,35 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Two tasks of a slot may not fit side by side, because of a port of the node or the number of tasks that it may have.
+    /// Two tasks of a slot may not fit side by side, because of their address, a port of the node or the number of tasks that it may have.
     fn takes_the_old_place(&self) -> bool {
         let spec = self.service.spec.as_ref();
         let task = spec.and_then(|spec| spec.task.as_ref());
         let placement = task.and_then(|task| task.placement.as_ref());
         let ports = spec.and_then(|spec| spec.endpoint.as_ref());
         let mut ports = ports.into_iter().flat_map(|endpoint| &endpoint.ports);
-        placement.is_some_and(|placement| placement.max_replicas > 0)
+        self.has_slot_addresses()
+            || placement.is_some_and(|placement| placement.max_replicas > 0)
             || ports
                 .any(|port| port.publish_mode() == PublishMode::Host && port.published_port != 0)
     }
 
+    fn has_slot_addresses(&self) -> bool {
+        let task = self
+            .service
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.task.as_ref());
+        let mut networks = task.into_iter().flat_map(|task| &task.networks);
+        networks.any(|network| network.slot_addresses().next().is_some())
+    }
+
     /// The last task of the newest spec that failed beside the old one (start-first); it is tried again after the delay.
     fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
-        let mut newest_first = slot.tasks.iter().rev().copied();
+        // Those before a moving task have the same spec, and are its own past.
+        let is_later =
+            |task: &&Arc<Task>| !slot.moves || slot.dirty.is_none_or(|old| old.id != task.id);
+        let mut newest_first = slot.tasks.iter().rev().copied().take_while(is_later);
         newest_first
             .find(|task| ended_by_itself(task) && task.spec_version == self.service.spec_version)
     }
@@ -317,7 +374,7 @@ impl<'a> Pass<'a> {
         let blocked = slot
             .tasks
             .iter()
-            .any(|other| other.id != task.id && !is_wanted(other) && occupies(self.state, other));
+            .any(|other| other.id != task.id && !is_wanted(other) && self.occupies(other));
         if blocked {
             return None; // Its end is an event.
         }
@@ -328,7 +385,10 @@ impl<'a> Pass<'a> {
                 None
             }
             // The old one runs until this one is ready.
-            _ if slot.dirty.is_some() && self.order == UpdateOrder::StopFirst => {
+            _ if slot
+                .dirty
+                .is_some_and(|old| self.order_for(old) == UpdateOrder::StopFirst) =>
+            {
                 let held = task.desired_state() < TaskState::Ready;
                 held.then(|| desire(task, TaskState::Ready))
             }
@@ -346,7 +406,7 @@ impl<'a> Pass<'a> {
             return None; // The slot was at rest; a new spec reaches it as an update.
         }
         let succession = self.succession(last, slot, same_spec)?;
-        let waits = slot.tasks.iter().any(|task| occupies(self.state, task));
+        let waits = slot.tasks.iter().any(|task| self.occupies(task));
         Some(self.make(slot.place, succession, waits))
     }
 
@@ -380,6 +440,15 @@ impl<'a> Pass<'a> {
         } = succession;
         // A service that waits for another one has run no task yet.
         let refused = refused.or_else(|| self.held.clone());
+        // A task that is prepared has its address already.
+        let refused = refused.or_else(|| {
+            (waits && self.has_slot_addresses()).then(|| Reason {
+                code: RESTART_DELAYED.to_owned(),
+                message: "the task before it has the slot's address until it has ended, or its node is removed".to_owned(),
+                since: Some(timestamp(self.now)),
+                ..Reason::default()
+            })
+        });
         let waits = waits || self.held.is_some();
         let early = not_before.is_some_and(|at| at > self.now);
         if let (true, Some(at)) = (waits || early, not_before) {

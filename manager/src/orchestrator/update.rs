@@ -53,11 +53,11 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     // Slots that still need a new task; those where the new one runs beside the old one are on their way.
     let needs: Vec<&Slot<'_>> = slots
         .iter()
-        .filter(|slot| slot.may_start && !slot.renewed && slot.clean.is_none())
+        .filter(|slot| slot.may_start && !slot.renewed && !slot.moves && slot.clean.is_none())
         .filter(|slot| slot.dirty.is_some() || is_finished_dirty(pass, slot))
         .filter(|slot| !pass.has_given_up(slot))
         .collect();
-    let done = needs.is_empty() && !slots.iter().any(both);
+    let done = needs.is_empty() && !slots.iter().any(|slot| both(slot) && !slot.moves);
     let status = service
         .update_status
         .as_ref()
@@ -220,11 +220,11 @@ fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
 }
 
 /// Has a new task that is not good yet.
-fn is_on_its_way(slot: &Slot<'_>) -> bool {
+pub(super) fn is_on_its_way(slot: &Slot<'_>) -> bool {
     slot.renewed || slot.clean.is_some_and(|task| !is_good(task)) || both(slot)
 }
 
-fn both(slot: &Slot<'_>) -> bool {
+pub(super) fn both(slot: &Slot<'_>) -> bool {
     slot.clean.is_some() && slot.dirty.is_some()
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use swarm_proto::network::Driver;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     Node, NodeAvailability, NodeState, Object, ObjectKind, ObjectRef, RemoveObject, StoreAction,
@@ -88,7 +89,20 @@ pub fn availability(node: &Node) -> NodeAvailability {
 
 /// Stands in the way of the next task of its slot: may still run.
 pub(crate) fn occupies(state: &State, task: &Task) -> bool {
-    !has_ended(task) && !on_lost_node(state, task)
+    !has_ended(task) && (!on_lost_node(state, task) || keeps_address(state, task))
+}
+
+/// It has its slot's address on a link of its node. There it may answer although the node is silent, until that is removed.
+/// On an overlay the tables say who has an address.
+fn keeps_address(state: &State, task: &Task) -> bool {
+    let mut networks = task.spec.iter().flat_map(|spec| &spec.networks);
+    state.node(&task.node_id).is_some()
+        && networks.any(|wanted| {
+            wanted.slot_addresses().any(|(slot, _)| slot == task.slot)
+                && state
+                    .network(&wanted.target)
+                    .is_some_and(|network| network.kind() == Driver::Macvlan)
+        })
 }
 
 fn wrap(action: store_action::Action) -> StoreAction {

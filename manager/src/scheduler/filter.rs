@@ -10,6 +10,7 @@ use swarm_proto::v1::{
 
 use super::constraint::{Constraint, canonical_arch};
 use super::generic::InUse;
+use super::load::Load;
 use super::spread::Spread;
 
 /// A host port: protocol and number.
@@ -220,9 +221,16 @@ pub(crate) struct NodeInfo {
     /// Host ports in use; counted, because a task that ends and one that starts may overlap.
     pub(crate) ports: HashMap<HostPort, u32>,
     pub(crate) generic: InUse,
+    /// What its tasks and persons' containers use, or are expected to.
+    pub(crate) load: Load,
 }
 
 impl NodeInfo {
+    /// How much it has to do, beside other nodes.
+    pub(crate) fn weight(&self) -> u32 {
+        self.load.weight(self.node.as_deref()) + self.active
+    }
+
     pub(crate) fn set(&mut self, node: Option<Arc<Node>>) {
         let (cpus, memory) = capacity(self.node.as_deref());
         let (new_cpus, new_memory) = capacity(node.as_deref());

@@ -17,6 +17,7 @@ use super::explain::{self, Tally};
 use super::filter::{HashMap, HostPort, Needs, NodeInfo, host_ports, reserved};
 use super::generic::Given;
 use super::homes::Homes;
+use super::load::{Load, Measured};
 use super::spread::{Candidate, SpreadTree};
 use crate::clock::{since_epoch, timestamp};
 use crate::leader::ActionGroup;
@@ -88,6 +89,8 @@ pub struct Scheduler {
     try_all: bool,
     /// The last pass has ended before all were tried who are to be.
     was_cut: bool,
+    /// As of the last [`Scheduler::measure`].
+    measured: Measured,
 }
 
 /// What a pass has decided so far.
@@ -175,7 +178,7 @@ impl Scheduler {
         }
     }
 
-    fn index(&mut self, id: &str) -> u32 {
+    pub(super) fn index(&mut self, id: &str) -> u32 {
         if let Some(&index) = self.by_id.get(id) {
             return index;
         }
@@ -195,7 +198,7 @@ impl Scheduler {
         self.try_all = true;
     }
 
-    fn task_changed(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
+    pub(super) fn task_changed(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
         let Some(task) = new.or(old) else { return };
         // Most changes are progress of a task that holds what it held: also the echo of our own decisions.
         let echo = new.is_some_and(|new| self.holds_the_same(new));
@@ -285,6 +288,11 @@ impl Scheduler {
         }
         if holding.active {
             info.active += 1;
+            info.load = info.load.with(
+                self.measured
+                    .expected(&holding.service, info.node.as_deref()),
+                1,
+            );
             let of_service = match self.services.get_mut(&holding.service) {
                 Some(known) => known,
                 None => self.services.entry(holding.service.clone()).or_default(),
@@ -309,6 +317,10 @@ impl Scheduler {
         }
         if held.active {
             info.active -= 1;
+            info.load = info.load.with(
+                self.measured.expected(&held.service, info.node.as_deref()),
+                -1,
+            );
             if let Some(of_service) = self.services.get_mut(&held.service) {
                 if let Some(count) = of_service.active.get_mut(&held.node) {
                     *count -= 1;
@@ -349,6 +361,9 @@ impl Scheduler {
                 keys.push(key.clone());
             }
         }
+        if !keys.is_empty() {
+            self.measure(state);
+        }
         let mut pass = Pass::default();
         self.was_cut = false;
         for key in keys {
@@ -363,6 +378,43 @@ impl Scheduler {
             pass.visits += self.nodes.len();
         }
         pass.finish()
+    }
+
+    /// Takes in what the nodes have measured: no event tells of that.
+    pub(super) fn measure(&mut self, state: &State) {
+        self.measured = Measured::of(state);
+        for info in &mut self.nodes {
+            if let Some(node) = &mut info.node
+                && let Some(newest) = state.node(&node.id)
+            {
+                node.clone_from(newest);
+                let personal = node.usage.get("").and_then(|used| used.sum);
+                info.load = Load::default().with(personal.unwrap_or_default(), 1);
+            }
+        }
+        for service in self.measured.services() {
+            for (node, count) in self
+                .services
+                .get(service)
+                .into_iter()
+                .flat_map(|known| &known.active)
+            {
+                let info = &mut self.nodes[*node as usize];
+                info.load = info.load.with(
+                    self.measured.expected(service, info.node.as_deref()),
+                    (*count).into(),
+                );
+            }
+        }
+    }
+
+    /// A node by its index, and how many tasks of the service are meant to run there.
+    pub(super) fn node_with(&self, node: u32, service: &str) -> (&NodeInfo, u32) {
+        let count = self
+            .services
+            .get(service)
+            .and_then(|known| known.active.get(&node));
+        (&self.nodes[node as usize], count.copied().unwrap_or(0))
     }
 
     /// The nodes of the cluster, each with what keeps it from taking this task; `None` = it has room for it.
@@ -495,9 +547,10 @@ impl Scheduler {
                 Ok(room) => candidates.push(Candidate {
                     node,
                     room,
-                    failing: failing[at] >= FAILURES_MAX,
+                    failing: failing[at] >= FAILURES_MAX
+                        || info.load.is_too_high(info.node.as_deref()),
                     of_service: of_service[at],
-                    total: info.active,
+                    total: info.weight(),
                 }),
                 Err(_) if of_service[at] > 0 => others.push((node, of_service[at])),
                 Err(_) => {}

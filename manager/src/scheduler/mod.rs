@@ -10,7 +10,9 @@ mod explain;
 mod filter;
 mod generic;
 mod homes;
+mod load;
 mod mirror;
+pub(crate) mod rebalance;
 pub(crate) mod run;
 mod spread;
 

@@ -72,15 +72,15 @@ pub(crate) struct Candidate {
     pub(crate) node: u32,
     /// How many more tasks fit; at least 1.
     pub(crate) room: u32,
-    /// The service's tasks have failed there lately.
+    /// The service's tasks have failed there lately, or it is overloaded.
     pub(crate) failing: bool,
     /// Tasks of the service on it.
     pub(crate) of_service: u32,
-    /// All tasks on it.
+    /// How much it has to do: see [`super::load`].
     pub(crate) total: u32,
 }
 
-/// Order among nodes: healthy ones, then few tasks of the service, then few tasks.
+/// Order among nodes: healthy ones, then few tasks of the service, then little to do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     key: u64,

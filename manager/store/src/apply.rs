@@ -66,6 +66,10 @@ impl Draft {
             }
             Some(Action::TaskStatus(update)) => self.merge_status(update),
             Some(Action::NodeObservation(observation)) => self.observe(observation),
+            Some(Action::Usage(report)) => {
+                self.note_usage(report);
+                Ok(())
+            }
             Some(Action::AllocateRaftId(wanted)) => self.allocate_raft_id(wanted),
             Some(Action::AssignTasks(decided)) => {
                 self.assign_tasks(decided);

@@ -141,7 +141,7 @@ fn a_subnet_that_cannot_be_is_refused_with_the_reason() {
         (
             "fd00::/64",
             Code::Invalid,
-            "invalid subnet fd00::/64: only IPv4 is supported",
+            "invalid subnet fd00::/64: the network has no IPv6",
         ),
         (
             "0.0.0.0/0",
@@ -454,6 +454,7 @@ fn scaling_leaves_the_version_that_tasks_are_compared_with() {
     scaled.spec.as_mut().expect("set").mode = Some(ServiceMode {
         mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
             replicas: Some(9),
+            autoscale: None,
         })),
     });
     let state = after(&state, [update(scaled.clone())]);
@@ -748,6 +749,7 @@ fn tasks_share_their_spec_with_their_service() {
     let mode = scaled.spec.as_mut().and_then(|spec| spec.mode.as_mut());
     mode.expect("set").mode = Some(service_mode::Mode::Replicated(ReplicatedMode {
         replicas: Some(9),
+        autoscale: None,
     }));
     let scaled = Service::decode(&*scaled.encode_to_vec()).expect("ours");
     let state = after(&state, [update(ends), update(scaled)]);

@@ -48,8 +48,8 @@ pub(crate) struct Draft {
     index: u64,
     at: Option<Timestamp>,
     events: Vec<Event>,
-    /// Networks on which an address was given back.
-    freed: BTreeSet<String>,
+    /// Networks that have more free addresses than before.
+    pub(crate) freed: BTreeSet<String>,
 }
 
 impl Draft {

@@ -66,11 +66,11 @@ pub fn transactions(mut data: &[u8]) {
 /// No VNI is there twice and no two subnets overlap.
 fn check_holdings(state: &State) {
     let mut vnis = std::collections::BTreeSet::new();
-    let mut subnets: Vec<ipnet::Ipv4Net> = Vec::new();
+    let mut subnets: Vec<ipnet::IpNet> = Vec::new();
     for subnet in state.networks().flat_map(|network| &network.subnets) {
         assert!(vnis.insert(subnet.vni), "VNI {} twice", subnet.vni);
         let pool = subnet.pool.as_ref().expect("filled in");
-        let net: ipnet::Ipv4Net = pool.subnet.parse().expect("checked");
+        let net: ipnet::IpNet = pool.subnet.parse().expect("checked");
         assert!(
             subnets
                 .iter()

@@ -22,6 +22,10 @@ use crate::{AnyObject, Event, ObjectKind, State};
 #[derive(Clone, Debug)]
 enum Step {
     AddNetwork(u8, Option<u8>),
+    /// One more subnet.
+    Grow(u8),
+    /// A service's first slot gets an address of its own on its first network.
+    Pin(u8, u8),
     AddService(u8, Vec<u8>),
     ChangeService(u8, Vec<u8>, bool),
     /// A new spec of it: these ports (0: any), at an address or at all, on the nodes of its tasks or on every one.
@@ -72,6 +76,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..3u8, networks()).prop_map(|(s, n)| Step::AddService(s, n)),
         2 => (0..3u8, networks(), any::<bool>()).prop_map(|(s, n, vip)| Step::ChangeService(s, n, vip)),
         3 => (0..3u8, ports()).prop_map(|(s, p)| Step::Publish(s, p)),
+        1 => (0..3u8).prop_map(Step::Grow),
+        3 => (0..3u8, 0..6u8).prop_map(|(s, a)| Step::Pin(s, a)),
         2 => (0..3u8).prop_map(Step::AddIngress),
         2 => (0..3u8).prop_map(Step::Force),
         1 => (0..3u8, 0..3u8).prop_map(|(p, n)| Step::Stage(p, n)),
@@ -108,7 +114,23 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
             // Small, so that they are exhausted.
             let subnet =
                 subnet.map_or_else(String::new, |s| format!("10.0.0.{}/29", s * 4 / 8 * 8));
-            create(network(&name("n", n), &name("net", n), &subnet))
+            let mut made = network(&name("n", n), &name("net", n), &subnet);
+            let spec = made.spec.as_mut()?;
+            (spec.ipv6, spec.no_ipv4) = (*n > 0, *n == 2 && subnet.is_empty());
+            create(made)
+        }
+        Step::Grow(n) => {
+            let mut larger = (**state.network(&name("n", n))?).clone();
+            larger.subnets.push(Default::default());
+            update(Some(larger).filter(|larger| !larger.is(|spec| spec.no_ipv4))?)
+        }
+        Step::Pin(s, host) => {
+            let mut changed = (**state.service(&name("s", s))?).clone();
+            let wanted = changed.spec.as_mut()?.task.as_mut()?.networks.first_mut()?;
+            let subnet = state.network(&wanted.target)?.cidrs().last()?;
+            wanted.driver_opts.clear();
+            wanted.add_slot_address(&subnet.hosts().nth((*host).into())?.to_string());
+            update(changed)
         }
         Step::AddService(s, networks) => {
             let networks = ids("n", networks);
@@ -341,21 +363,28 @@ fn check_holdings(state: &State) {
             );
         }
     }
+    // The tasks of a slot share its own address.
+    let mut slots = BTreeSet::new();
     for task in state.tasks().filter(|task| holds_addresses(task)) {
+        let wanted = task.spec.iter().flat_map(|spec| &spec.networks);
+        let own: Vec<_> = wanted.flat_map(|wanted| wanted.slot_addresses()).collect();
         for attachment in &task.networks {
             for address in &attachment.addresses {
                 let key = (attachment.network_id.clone(), address.clone());
-                assert!(held.insert(key), "{address} twice");
+                let is_own =
+                    own.contains(&(task.slot, swarm_proto::network::without_prefix(address)));
+                let shared = is_own && !slots.insert((key.clone(), &task.service_id, task.slot));
+                assert!(shared || held.insert(key), "{address} twice");
             }
         }
     }
     let mut vnis = BTreeSet::new();
-    let mut subnets: Vec<ipnet::Ipv4Net> = Vec::new();
+    let mut subnets: Vec<ipnet::IpNet> = Vec::new();
     for network in state.networks() {
         for subnet in &network.subnets {
             assert!(vnis.insert(subnet.vni), "VNI {} twice", subnet.vni);
             let pool = subnet.pool.as_ref().expect("filled in");
-            let net: ipnet::Ipv4Net = pool.subnet.parse().expect("checked");
+            let net: ipnet::IpNet = pool.subnet.parse().expect("checked");
             for other in subnets.iter().filter(|_| !network.removing) {
                 assert!(
                     !other.contains(&net) && !net.contains(other),

@@ -13,6 +13,7 @@ mod apply;
 mod apply_test;
 pub mod consensus;
 mod draft;
+mod epoch;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod index;

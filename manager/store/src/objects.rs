@@ -50,6 +50,12 @@ macro_rules! objects {
                 }
             }
 
+            pub(crate) fn remove(&mut self, object: &AnyObject) {
+                match object {
+                    $(AnyObject::$Kind(object) => drop(self.$many.remove(object.id.as_str())),)*
+                }
+            }
+
             pub(crate) fn len(&self) -> usize {
                 0 $(+ self.$many.len())*
             }

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use swarm_proto::level::LEVEL;
-use swarm_proto::v1::{Node, NodeRole, ObjectKind};
+use swarm_proto::v1::{Node, NodeDescription, NodeRole, ObjectKind};
 use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId};
 
-use crate::allocator::Ipam;
+use crate::allocator::{Ipam, Slot};
 use crate::draft::ports::Ports;
 use crate::objects::{AnyObject, Event, Objects, Table};
 
@@ -74,6 +74,13 @@ impl State {
         Ok(())
     }
 
+    /// A node, of either role, that has said that it has less than this feature level.
+    #[must_use]
+    pub fn node_older_than(&self, level: u32) -> Option<&NodeDescription> {
+        let mut described = self.nodes().filter_map(|node| node.description.as_ref());
+        described.find(|known| (1..level).contains(&known.feature_level))
+    }
+
     /// The feature level of the oldest manager.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
@@ -99,6 +106,16 @@ impl State {
         self.objects.of_kind(kind)
     }
 
+    /// The state as somebody sees it from whom the other objects are hidden. Only to be read: nothing may be applied to it.
+    #[must_use]
+    pub fn only(&self, is_seen: impl Fn(&AnyObject) -> bool) -> Self {
+        let mut seen = self.clone();
+        for hidden in self.objects().filter(|object| !is_seen(object)) {
+            seen.objects.remove(&hidden);
+        }
+        seen
+    }
+
     /// How many objects there are.
     #[must_use]
     pub fn count(&self) -> usize {
@@ -119,6 +136,17 @@ impl State {
             None => Ok(()),
             Some(_) => Err("an object is in it twice".to_owned()),
         }
+    }
+
+    /// Takes the address of a slot, for its service or one of its tasks in a snapshot.
+    pub(crate) fn restore_slot_address(
+        &mut self,
+        network: &str,
+        address: &str,
+        slot: Slot<&str>,
+    ) -> Result<(), String> {
+        let held = self.ipam.hold(network, address, slot).map(drop);
+        held.ok_or_else(|| format!("{address} of service {} is not free", slot.0))
     }
 
     /// Takes an address that an object holds in a snapshot.

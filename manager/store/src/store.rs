@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use prost_types::Timestamp;
 use swarm_proto::museum::Bug;
-use swarm_proto::v1::{Rejection, Transaction};
+use swarm_proto::v1::{Author, Rejection, Transaction};
 use tokio::sync::watch;
 
 use crate::objects::Event;
@@ -71,6 +71,8 @@ pub struct Change {
     pub state: Arc<State>,
     /// When it was proposed, as its proposer's clock said; none where several are told as one.
     pub at: Option<Timestamp>,
+    /// Who has asked for it; none where the cluster itself has, or several are told as one.
+    pub author: Option<Arc<Author>>,
 }
 
 impl Change {
@@ -83,6 +85,7 @@ impl Change {
             events: state.changes_since(before).into(),
             state,
             at: None,
+            author: None,
         }
     }
 }
@@ -93,6 +96,7 @@ struct Remembered {
     events: Arc<[Event]>,
     state: Option<Arc<State>>,
     at: Option<Timestamp>,
+    author: Option<Arc<Author>>,
 }
 
 /// The last changes, oldest first, and the index up to which they are forgotten.
@@ -112,6 +116,7 @@ impl Recent {
             events: change.events,
             state: Some(change.state),
             at: change.at,
+            author: change.author,
         });
         let outdated = self.changes.len().checked_sub(REMEMBERED_STATES + 1);
         let state = outdated.and_then(|outdated| self.changes[outdated].state.take());
@@ -232,6 +237,7 @@ impl Store {
                     events: applied.events.into(),
                     state: state.clone(),
                     at: transaction.proposed_at,
+                    author: transaction.author.clone().map(Arc::new),
                 };
                 let mut recent = self.recent.lock();
                 let forgotten = recent.push(change);
@@ -303,6 +309,7 @@ impl Watch {
             events: found.events.clone(),
             state: state.unwrap_or_else(|| self.newest.borrow().clone()),
             at: found.at,
+            author: found.author.clone(),
         }))
     }
 

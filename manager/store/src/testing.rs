@@ -306,6 +306,7 @@ pub fn service(id: &str, name: &str, networks: &[&str]) -> Service {
             mode: Some(ServiceMode {
                 mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                     replicas: Some(1),
+                    autoscale: None,
                 })),
             }),
             ..ServiceSpec::default()

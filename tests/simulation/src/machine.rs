@@ -118,7 +118,6 @@ impl Host for SimHost {
             engine_version: config.engine_version,
             routes: vec!["10.77.0.0/16".to_owned()],
             data_path_addr: config.data_path_addr,
-            trust_root_digest: config.trust_root_digest,
             feature_level: LEVEL,
             ..NodeDescription::default()
         }))

@@ -257,6 +257,7 @@ pub fn service(name: &str, replicas: u64, image: &str, networks: &[&str]) -> Ser
         mode: Some(ServiceMode {
             mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                 replicas: Some(replicas),
+                autoscale: None,
             })),
         }),
         ..ServiceSpec::default()

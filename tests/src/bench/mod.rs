@@ -68,7 +68,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "overlay",
-        about: "the overlay, against bridge and VXLAN made by hand",
+        about: "the overlay, in each of its kinds, against VXLAN between the bare hosts",
         run: overlay::run,
     },
     Part {

@@ -1,7 +1,7 @@
-//! The overlay between two hosts, in turns with a bridge and VXLAN made by hand between the same, and with the hosts themselves.
+//! The overlay between two hosts, in each of its kinds, in turns with VXLAN between the bare hosts; and the name server.
 
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -10,13 +10,28 @@ use anyhow::{Context as _, Result, ensure};
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
 use super::{Background, Bench};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, PATIENCE, busybox};
 use crate::lab::wait_until;
 
 /// Round trips of one measurement.
 const ROUND_TRIPS: usize = 5000;
 /// Bytes each way.
 const ROUND_TRIP_BYTES: usize = 64;
+
+/// Services beside the measured one, on the crowded network.
+const CROWD: usize = 1000;
+/// The hosts themselves.
+const HOST: &str = "/proc/self/ns/net";
+
+/// From a namespace of h2 to one of h1.
+struct Way {
+    name: &'static str,
+    server: String,
+    client: String,
+    addr: String,
+    /// Which of the ways it is compared with.
+    reference: usize,
+}
 
 /// The part.
 ///
@@ -26,83 +41,167 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
     conditions.look()?;
     let cluster = Cluster::up(2, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.client("h1", "a", "h1", "net")?;
-    cluster.client("h1", "b", "h2", "net")?;
-    let sandbox = |name: &str| -> Result<String> {
-        let id = cluster
-            .tasks("h1", name)?
-            .first()
-            .context("no task")?
-            .id
-            .clone();
-        Ok(format!("/run/swarm/netns/{id}"))
-    };
-    let (a, b) = (sandbox("a")?, sandbox("b")?);
-    let addr = cluster.sh("h1", "a.1", "ip -4 -o addr show eth0 | awk '{print $4}'")?;
-    let addr = addr
-        .trim()
-        .split('/')
-        .next()
-        .context("an address")?
-        .to_owned();
-
-    // The same by hand, between the same hosts.
-    for (host, own, other, vtep) in [("h1", 1, 2, "172.30.99.2"), ("h2", 2, 1, "172.30.99.1")] {
-        cluster.host_sh(
-            host,
-            &format!(
-                "ip link add hand type vxlan id 77 dstport 4790 remote {vtep} && ip link add handbr type bridge && \
-                 ip link set hand master handbr up && ip link set handbr up && ip netns add hand && \
-                 ip link add hand0 type veth peer name eth0 netns hand && ip link set hand0 master handbr up && \
-                 ip link set hand0 mtu 1450 && ip -n hand link set eth0 mtu 1450 up && \
-                 ip -n hand addr add 192.168.77.{own}/24 dev eth0 && ping -c 1 -W 1 192.168.77.{other} >/dev/null 2>&1 || true"
-            ),
-        )?;
-    }
-    // What the machine can do without either: from host to host.
-    let (hand, bare) = ("/run/netns/hand", "/proc/self/ns/net");
-    let mut seen: [Samples; 6] = Default::default();
+    let ways = ways(&cluster)?;
+    let mut seen: Vec<[Samples; 4]> = ways.iter().map(|_| Default::default()).collect();
+    let mut answers = Samples::default();
     for _ in 0..bench.rounds {
-        for (index, server, client, addr) in [
-            (0, a.as_str(), b.as_str(), addr.as_str()),
-            (2, hand, hand, "192.168.77.1"),
-            (4, bare, bare, cluster.addr("h1")?),
-        ] {
-            let (stream, round_trip) = link(&cluster, server, client, addr)?;
-            seen[index].push(stream);
-            seen[index + 1].push(round_trip);
+        let round = ways
+            .iter()
+            .map(|way| link(&cluster, &way.server, &way.client, &way.addr));
+        let round = round.collect::<Result<Vec<_>>>()?;
+        for ((way, (stream, trip)), seen) in ways.iter().zip(&round).zip(&mut seen) {
+            let reference = round[way.reference];
+            for (samples, value) in
+                seen.iter_mut()
+                    .zip([*stream, *trip, stream / reference.0, trip / reference.1])
+            {
+                samples.push(value);
+            }
         }
-    }
-    for host in ["h1", "h2"] {
-        cluster.host_sh(
-            host,
-            "ip netns del hand; ip link del hand; ip link del handbr",
-        )?;
+        answers.push(names(&cluster)?);
     }
     let mut section = Section::of_figures("Overlay between two hosts");
-    for (samples, name) in seen.iter().zip([
-        "Gbit/s, overlay, one TCP stream",
-        "µs, overlay, round trip of 64 bytes",
-        "Gbit/s, bridge + VXLAN by hand, one TCP stream",
-        "µs, bridge + VXLAN by hand, round trip of 64 bytes",
-        "Gbit/s, bare: from host to host, one TCP stream",
-        "µs, bare: from host to host, round trip of 64 bytes",
-    ]) {
-        section.figure(name, samples, None);
+    for (way, [stream, trip, streams, trips]) in ways.iter().zip(&seen) {
+        section.figure(
+            &format!("Gbit/s, {} (× {})", way.name, number(streams.p50())),
+            stream,
+            None,
+        );
+        section.figure(
+            &format!("µs, {} (× {})", way.name, number(trips.p50())),
+            trip,
+            None,
+        );
     }
-    section.note(format!(
-        "The overlay has {} times the stream and {} times the round trip of the one made by hand, {} and {} times those of the bare hosts. \
-         Docker Swarm 29.7.2 on such a machine: 11.2 Gbit/s, 74 µs, 0.7 and 1.28 times the bare hosts (16.0, 58).",
-        number(seen[0].p50() / seen[2].p50()),
-        number(seen[1].p50() / seen[3].p50()),
-        number(seen[0].p50() / seen[4].p50()),
-        number(seen[1].p50() / seen[5].p50()),
-    ));
+    section.figure(
+        "answers/s of the name server, 1,000 services",
+        &answers,
+        None,
+    );
+    section.note("One TCP stream, and a round trip of 64 bytes. In brackets: the median of each round's ratio to VXLAN between the bare hosts, with the same family inside. Docker Swarm 29.7.2 had 0.7 and 1.28 times the bare hosts without VXLAN.".to_owned());
     conditions.look()?;
     section.under(conditions);
     report.add(section);
     Ok(())
+}
+
+/// The namespace of a service's task.
+fn sandbox(cluster: &Cluster, service: &str) -> Result<String> {
+    Ok(format!(
+        "/run/swarm/netns/{}",
+        cluster.tasks("h1", service)?.first().context("no task")?.id
+    ))
+}
+
+/// Builds them all. The first two are the references.
+fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
+    for (host, own, other) in [("h1", 1, 2), ("h2", 2, 1)] {
+        let vxlan = format!("up mtu 1450 type vxlan dstport 4800 remote 172.30.99.{other} id");
+        cluster.host_sh(host, &format!(
+            "set -e; ip link add bare {vxlan} 76; ip address add 192.168.76.{own}/24 dev bare; ip address add fd76::{own}/64 dev bare nodad
+             ip link add handbr up type bridge; ip link add hand master handbr {vxlan} 77; ip netns add hand
+             ip link add hand0 up mtu 1450 master handbr type veth peer name eth0 netns hand
+             ip -n hand link set eth0 mtu 1450 up; ip -n hand address add 192.168.77.{own}/24 dev eth0"
+        ))?;
+    }
+    let same = |name, netns: &str, addr: &str, reference| Way {
+        name,
+        server: netns.to_owned(),
+        client: netns.to_owned(),
+        addr: addr.to_owned(),
+        reference,
+    };
+    let mut ways = vec![
+        same("VXLAN between the bare hosts", HOST, "192.168.76.1", 0),
+        same("the same, IPv6 inside", HOST, "fd76::1", 1),
+        same("bare hosts, no VXLAN", HOST, cluster.addr("h1")?, 0),
+        same(
+            "bridge + VXLAN by hand",
+            "/run/netns/hand",
+            "192.168.77.1",
+            0,
+        ),
+    ];
+    // The first service of a network has .2, its task .3.
+    for (network, flags, calls) in [
+        (
+            "plain",
+            "--subnet 10.71.0.0/24 --ipv6 --subnet fd71::/64",
+            &[
+                ("overlay", "10.71.0.3"),
+                ("overlay, virtual address", "10.71.0.2"),
+                ("overlay, IPv6", "fd71::3"),
+            ][..],
+        ),
+        (
+            "crowded",
+            "--subnet 10.72.0.0/16",
+            &[("overlay, virtual address among 1,000", "10.72.0.2")],
+        ),
+        (
+            "sealed",
+            "--subnet 10.73.0.0/24 --opt encrypted",
+            &[("overlay, encrypted", "10.73.0.3")],
+        ),
+    ] {
+        cluster.host_sh("h1", &format!("swarm network create {flags} {network}"))?;
+        let (a, b) = (format!("a-{network}"), format!("b-{network}"));
+        cluster.client("h1", &a, "h1", network)?;
+        cluster.client("h1", &b, "h2", network)?;
+        for (name, addr) in calls {
+            ways.push(Way {
+                server: sandbox(cluster, &a)?,
+                ..same(
+                    name,
+                    &sandbox(cluster, &b)?,
+                    addr,
+                    addr.contains(':').into(),
+                )
+            });
+        }
+    }
+    let create = format!(
+        "swarm service create -d -q --no-resolve-image --replicas 0 --network crowded --name idle{{}} {}",
+        busybox()
+    );
+    cluster.host_sh("h1", &format!("seq {CROWD} | xargs -P 4 -I {{}} {create}"))?;
+    let flags = [
+        "--constraint",
+        "node.hostname==h1",
+        "--publish",
+        "15201:5201",
+        "--publish",
+        "17777:7777",
+        &busybox(),
+        "sleep",
+        "100000",
+    ];
+    cluster.service("h1", "published", 1, &flags)?;
+    ways.push(Way {
+        server: sandbox(cluster, "published")?,
+        ..same(
+            "published port of the other node",
+            HOST,
+            cluster.addr("h2")?,
+            0,
+        )
+    });
+    Ok(ways)
+}
+
+/// Answers in a second, to one client with many questions under way.
+fn names(cluster: &Cluster) -> Result<f64> {
+    let netns = sandbox(cluster, "b-crowded")?;
+    let asked = format!(
+        "seq -f 'idle%g A' {CROWD} >/run/swarm/questions; nsenter --net={netns} dnsperf -s 127.0.0.11 -d /run/swarm/questions -l 2"
+    );
+    Ok(cluster
+        .host_sh(
+            "h2",
+            &format!("{asked} | awk '/Queries per second/ {{print $4}}'"),
+        )?
+        .trim()
+        .parse()?)
 }
 
 /// Stream in Gbit/s and round trip in µs between a namespace of h1 and one of h2.
@@ -116,19 +215,31 @@ fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f6
             .stdin(Stdio::null());
         Ok(command)
     };
+    // Published ports have numbers of their own: the hosts need these for themselves.
+    let offset = if addr == cluster.addr("h2")? {
+        10_000
+    } else {
+        0
+    };
+    let port = (5201 + offset).to_string();
     let mut iperf = Background(
-        within("h1", server, &["iperf3", "-s", "-1", "-B", addr])?
+        within("h1", server, &["iperf3", "-s", "-1"])?
             .stdout(Stdio::null())
             .spawn()?,
     );
     let stream = wait_until(PATIENCE, "iperf3 measures", || {
-        let output = within("h2", client, &["iperf3", "-J", "-t", "3", "-c", addr])?.output()?;
+        let output = within(
+            "h2",
+            client,
+            &["iperf3", "-J", "-t", "2", "-c", addr, "-p", &port],
+        )?
+        .output()?;
         let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
         Ok(report["end"]["sum_received"]["bits_per_second"].as_f64())
     })?;
     iperf.0.wait()?;
-    let addr = format!("{addr}:7777");
-    let mut echo = Background(within("h1", server, &[&bench, "echo", &addr])?.spawn()?);
+    let addr = SocketAddr::new(addr.parse()?, 7777 + offset).to_string();
+    let mut echo = Background(within("h1", server, &[&bench, "echo", "[::]:7777"])?.spawn()?);
     let round_trip = wait_until(PATIENCE, "the echo answers", || {
         let output = within("h2", client, &[&bench, "round-trip", &addr])?.output()?;
         ensure!(

@@ -687,6 +687,7 @@ fn service_spec(annotations: Option<Annotations>, image: &str) -> ServiceSpec {
         mode: Some(ServiceMode {
             mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
                 replicas: Some(0),
+                autoscale: None,
             })),
         }),
         ..Default::default()

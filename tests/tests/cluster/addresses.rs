@@ -7,7 +7,7 @@ use swarm_tests::lab::wait_until;
 const GATEWAY: &str = "172.30.99.254";
 
 /// Takes a host's addresses away and gives it another one, as a DHCP client does.
-fn readdress(cluster: &Cluster, host: &str, addr: &str) -> Result<()> {
+pub fn readdress(cluster: &Cluster, host: &str, addr: &str) -> Result<()> {
     cluster.host_sh(
         host,
         &format!("ip addr flush dev eth0 && ip addr add {addr}/24 dev eth0 && ip route replace default via {GATEWAY}"),

@@ -77,6 +77,14 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
             let env = cluster.swarm("h1", &["service", "inspect", "--format", env, "shop_web"])?;
             ensure!(env.contains("A=1"), "{env}");
         }
+        if archive.ends_with("/6.tar.gz") {
+            let policy = cluster.host_sh(
+                "h1",
+                "swarm network inspect --format '{{.Policy.Allow}}' sealed",
+            )?;
+            ensure!(policy.contains("web->fixed"), "{policy}");
+            cluster.host_sh("h1", "swarm service create -d --network name=sealed,ip=10.77.0.53 nginx 2>&1 | grep 'in use'")?;
+        }
         // The next address range is one that nobody has.
         let create = ["network", "create", "--driver", "overlay", "new"];
         cluster.swarm("h1", &create)?;
@@ -136,6 +144,12 @@ fn write() -> Result<()> {
         let deploy = format!("echo '{file}' | swarm stack deploy -c - shop");
         cluster.host_sh("h1", &deploy)?;
     }
+    cluster.host_sh(
+        "h1",
+        "swarm network create --opt encrypted --ipv6 --subnet 10.77.0.0/24 sealed &&
+         swarm network update --subnet-add auto --allow 'web->fixed' sealed &&
+         swarm service create -q --name fixed --network name=sealed,ip=10.77.0.53 nginx",
+    )?;
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }

@@ -1,5 +1,7 @@
 //! The cluster explains itself: `swarm why`, `status`, `whatif`, `events`, `diff`, `show`.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -9,8 +11,39 @@ use swarm_tests::lab::{REGISTRY, wait_until};
 /// For the managers and agents to find out what is wrong.
 const PATIENCE: Duration = Duration::from_secs(40);
 
+/// The page of h1 in a browser.
+struct Page(Child);
+
+impl Page {
+    fn open(cluster: &Cluster) -> Result<Self> {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/causes.py");
+        let mut python = cluster.command("h1", "/var/cache/swarm-lab/venv/bin/python")?;
+        python.args(["-B", script]).stdin(Stdio::piped());
+        Ok(Self(python.stdout(Stdio::piped()).spawn()?))
+    }
+
+    /// A click on the name shows the cause.
+    fn shows(&mut self, name: &str, cause: &str) -> Result<()> {
+        writeln!(self.0.stdin.as_mut().context("a pipe")?, "{name} {cause}")?;
+        let mut answer = String::new();
+        BufReader::new(self.0.stdout.as_mut().context("a pipe")?).read_line(&mut answer)?;
+        ensure!(
+            answer == "shown\n",
+            "the page does not say {cause:?} of {name}"
+        );
+        Ok(())
+    }
+}
+
+impl Drop for Page {
+    fn drop(&mut self) {
+        // This closes its input, at which it ends.
+        let _ = self.0.wait();
+    }
+}
+
 /// Returns when the explanation has the cause in its first line; the whole must fit on a screen.
-fn explained(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Result<String> {
+fn why_says(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Result<String> {
     let mut last = String::new();
     let found = wait_until(PATIENCE, &format!("{what:?} says {cause:?}"), || {
         last = cluster.swarm(host, &[&["why"], what].concat())?;
@@ -23,8 +56,13 @@ fn explained(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Resul
 }
 
 #[test]
-fn ten_bad_situations_are_named() -> Result<()> {
+fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
+    let mut page = Page::open(&cluster)?;
+    let mut explained = |cluster: &Cluster, host: &str, what: &[&str], cause: &str| {
+        let text = why_says(cluster, host, what, cause)?;
+        page.shows(what[what.len() - 1], cause).map(|()| text)
+    };
     let create = |name: &str, flags: &[&str], image: &str, command: &[&str]| {
         let head = ["service", "create", "--detach", "--quiet", "--name", name];
         cluster.swarm("h1", &[&head, flags, &[image], command].concat())

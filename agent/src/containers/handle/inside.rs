@@ -7,6 +7,7 @@ use swarm_proto::v1::ContainerPhase;
 use super::{Containers, Result};
 use crate::containers::steps::runtime_error;
 use crate::containers::{ContainerError, ContainerView, ExecView, NewExec};
+use crate::owner::Owner;
 use crate::runtime::people::Images;
 use crate::runtime::personal::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, UnpackOptions,
@@ -167,6 +168,11 @@ impl Containers {
             Err(RuntimeError::Conflict(_) | RuntimeError::NotFound(_)) => Ok(None),
             Err(error) => Err(runtime_error(error)),
         }
+    }
+
+    /// The same, for one who has the container already.
+    pub(crate) async fn stats_of(&self, owner: &Owner) -> Result<ContainerStats> {
+        self.0.runtime.stats(owner).await.map_err(runtime_error)
     }
 
     /// Its processes, as `ps` shows them with these arguments.

@@ -14,6 +14,9 @@ pub enum Family {
 }
 
 impl Family {
+    /// IPv4 first.
+    pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
+
     /// Of an address.
     pub fn of(addr: IpAddr) -> Self {
         match addr {
@@ -49,9 +52,14 @@ impl Family {
         self.pick(20, 40)
     }
 
-    /// The register of what follows an address in register 1: the second 4 bytes of that, or the next one.
+    /// The register of what follows an address in register 1: registers of 4 bytes are numbered from 8.
     pub fn after_address(self) -> u32 {
-        self.pick(9, 2)
+        self.pick(9, 12)
+    }
+
+    /// Protocol number of its ICMP.
+    pub fn icmp(self) -> u8 {
+        self.pick(libc::IPPROTO_ICMP, libc::IPPROTO_ICMPV6) as u8
     }
 
     /// Code of the ICMP message "port unreachable".

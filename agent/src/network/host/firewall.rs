@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::family::Family;
 use super::netlink::{as_text, attribute, attributes};
 use crate::network::ingress::LINK as INGRESS;
 
@@ -21,7 +22,7 @@ const DEPTH: usize = 16;
 /// A chain of another program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// Address family: `libc::NFPROTO_IPV4` or `NFPROTO_INET`.
+    /// Address family: `libc::NFPROTO_IPV4`, `NFPROTO_IPV6` or `NFPROTO_INET`.
     pub family: u8,
     /// Its table.
     pub table: String,
@@ -81,15 +82,15 @@ pub enum Verdict {
     InTheWay,
 }
 
-/// Whether a chain sees forwarded IPv4 packets.
-pub fn is_forwarding(chain: &Chain) -> bool {
-    let family = i32::from(chain.family);
-    chain.hook == Some(FORWARD) && (family == libc::NFPROTO_IPV4 || family == libc::NFPROTO_INET)
+/// Whether a chain sees forwarded packets of this family.
+pub fn is_forwarding(chain: &Chain, family: Family) -> bool {
+    chain.hook == Some(FORWARD)
+        && [family.number(), libc::NFPROTO_INET as u8].contains(&chain.family)
 }
 
-/// iptables' own chain, where all programs put their rules.
+/// The own chain of iptables or ip6tables, where all programs put their rules.
 pub fn is_shared(chain: &Chain) -> bool {
-    i32::from(chain.family) == libc::NFPROTO_IPV4
+    i32::from(chain.family) != libc::NFPROTO_INET
         && chain.table == "filter"
         && chain.name == "FORWARD"
 }
@@ -165,10 +166,10 @@ fn sees_to(
 
 /// What people read on the node, with what to do about it.
 pub fn explain(chain: &Chain, link: &str) -> String {
-    let family = if i32::from(chain.family) == libc::NFPROTO_INET {
-        "inet"
-    } else {
-        "ip"
+    let family = match i32::from(chain.family) {
+        libc::NFPROTO_INET => "inet",
+        libc::NFPROTO_IPV6 => "ip6",
+        _ => "ip",
     };
     let Chain { table, name, .. } = chain;
     let remedy = if table == "firewalld" {

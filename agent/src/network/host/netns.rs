@@ -45,6 +45,30 @@ pub fn read_sysctl(path: &str) -> io::Result<String> {
     Ok(text.trim().to_owned())
 }
 
+/// Turns IPv6 on for a link of ours in the calling thread's namespace. Its addresses can be used at once, and no container
+/// can make itself its router.
+pub fn allow_ipv6(link: &str) -> io::Result<()> {
+    for setting in [
+        "accept_dad",
+        "accept_ra",
+        "accept_redirects",
+        "disable_ipv6",
+    ] {
+        let path = format!("ipv6/conf/{link}/{setting}");
+        if read_sysctl(&path)? != "0" {
+            sysctl(&path, "0")?;
+        }
+    }
+    Ok(())
+}
+
+/// For a new namespace: its links have no IPv6 unless it is allowed. Fails only where the kernel has none anyway.
+pub fn forbid_ipv6() {
+    for links in ["all", "default"] {
+        let _ = sysctl(&format!("ipv6/conf/{links}/disable_ipv6"), "1");
+    }
+}
+
 /// A namespace with its file and sockets.
 #[derive(Debug)]
 pub struct Netns {
@@ -121,8 +145,7 @@ impl Netns {
     /// Turns IPv6 on for links: all of ours have it off by themselves.
     pub fn allow_ipv6(&self, links: &[&str]) -> io::Result<()> {
         run_in(Some(self.fd()), || {
-            let mut paths = links.iter().map(|l| format!("ipv6/conf/{l}/disable_ipv6"));
-            paths.try_for_each(|path| sysctl(&path, "0"))
+            links.iter().try_for_each(|link| allow_ipv6(link))
         })
     }
 
@@ -153,6 +176,16 @@ impl Netns {
             None::<&str>,
         )?;
         Ok(true)
+    }
+
+    /// Removes it. The links go first: someone may hold the namespace open.
+    pub fn destroy(self) -> io::Result<()> {
+        for link in self.route.links()? {
+            if link.name != "lo" {
+                self.route.remove_link(&link.name)?;
+            }
+        }
+        remove(&self.path)
     }
 
     /// Its file.

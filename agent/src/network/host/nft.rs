@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use super::family::{Family, address};
+use super::family::{Family, address, octets};
 use super::firewall::{self, Chain};
 use super::netlink::{ACK, CREATE, DUMP, Request, Socket, attribute, attributes, ignore_gone};
 
@@ -18,6 +19,8 @@ pub use rule::Rule;
 pub const TABLE: &str = "swarm";
 /// The one for published ports that lead over the ingress network.
 pub const INGRESS_TABLE: &str = "swarm-ingress";
+/// The one in a sandbox that says who may call it.
+pub const POLICY_TABLE: &str = "swarm-policy";
 
 const SUBSYSTEM: u16 = 10 << 8;
 const NEW_TABLE: u16 = SUBSYSTEM;
@@ -36,11 +39,14 @@ const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
 const LIST_ELEMENT: u16 = 1;
+const UNNAMED_SET: &str = "__set%d";
 /// Elements per message: keeps a list below the 64 KiB that an attribute can hold.
 const ELEMENTS_MAX: usize = 300;
 const SET_ANONYMOUS: u32 = 1;
 const SET_CONSTANT: u32 = 2;
 const SET_MAP: u32 = 8;
+const SET_TIMEOUT: u32 = 16;
+const SET_DYNAMIC: u32 = 32;
 const VERDICT: u32 = 0xffff_ff00;
 const JUMP: i32 = -3;
 
@@ -52,8 +58,6 @@ const TYPE_PORT: u32 = 13;
 pub const TYPE_LINK: u32 = 41;
 /// `inet_proto . inet_service`
 pub const TYPE_PROTO_PORT: u32 = (TYPE_PROTO << 6) | TYPE_PORT;
-/// `ipv4_addr . inet_proto . inet_service`
-pub const TYPE_ADDR_PROTO_PORT: u32 = (7 << 12) | TYPE_PROTO_PORT;
 
 /// Where a chain of the kernel's hooks is attached.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +85,12 @@ pub enum Value {
 pub fn address_and_port(family: Family) -> (u32, u32) {
     let (kind, length) = family.address();
     ((kind << 6) | TYPE_PORT, length + 4)
+}
+
+/// Type and length of an address with a protocol and a port.
+pub fn address_protocol_and_port(family: Family) -> (u32, u32) {
+    let (kind, length) = family.address();
+    ((kind << 12) | TYPE_PROTO_PORT, length + 8)
 }
 
 fn header(family: u8, subsystem: u16) -> [u8; 4] {
@@ -183,6 +193,15 @@ impl Batch {
             .nest(4, |list| expressions(&mut Rule(list, family)));
     }
 
+    /// Linux routes nothing from ::1. A caller there is refused at once if nothing is translated, and tries 127.0.0.1.
+    pub fn spare_ipv6_loopback(&mut self, chain: &str) {
+        if self.family == Family::V6 {
+            self.add_rule(chain, |rule| {
+                rule.destination_in(Family::V6.loopback()).accept();
+            });
+        }
+    }
+
     /// Adds a rule to iptables' chain for forwarded packets, as iptables itself would write it: what arrives by
     /// (or leaves by) this link is accepted. `before`: number of the rule that it goes before; `None` = the last.
     pub fn allow_in_iptables(&mut self, link: &str, arrives: bool, before: Option<u64>) {
@@ -224,6 +243,38 @@ impl Batch {
     /// A named map that leads to chains.
     pub fn add_verdict_map(&mut self, name: &str, key: (u32, u32)) {
         self.add_set(name, key, Some((VERDICT, 0)));
+    }
+
+    /// A named set that [`Rule::count_in`] fills: at most `most` elements, each until it was not seen for `life`.
+    /// One that is there keeps its counts.
+    pub fn add_counters(&mut self, name: &str, key: (u32, u32), most: u32, life: Duration) {
+        let id = self.next_set;
+        self.next_set += 1;
+        self.set(name, id, SET_TIMEOUT | SET_DYNAMIC, key, None);
+        self.request
+            .attr(11, &(life.as_millis() as u64).to_be_bytes())
+            .nest(9, |size| {
+                size.be32(1, most);
+            });
+    }
+
+    /// A set of addresses without a name, for the next rule. Returns its number in this batch.
+    pub fn add_addresses(&mut self, addrs: &BTreeSet<IpAddr>) -> u32 {
+        let id = self.next_set;
+        self.next_set += 1;
+        self.set(
+            UNNAMED_SET,
+            id,
+            SET_ANONYMOUS | SET_CONSTANT,
+            self.family.address(),
+            None,
+        );
+        let own = addrs
+            .iter()
+            .filter(|addr| Family::of(**addr) == self.family);
+        let elements: Vec<_> = own.map(|addr| (octets(*addr), Value::None)).collect();
+        self.elements(NEW_ELEMENT, CREATE, UNNAMED_SET, Some(id), &elements);
+        id
     }
 
     /// A map without a name, for the next rule: number → value. Returns its name and number in this batch.
@@ -446,12 +497,43 @@ impl Nft {
 
     /// Keys and values of a map; empty when there is none.
     pub fn elements(&self, family: Family, set: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        self.dump_set(family, TABLE, set, parse_elements)
+    }
+
+    /// Keys of a set of [`Batch::add_counters`], and how many packets each has seen.
+    pub fn counts(
+        &self,
+        family: Family,
+        table: &str,
+        set: &str,
+    ) -> io::Result<Vec<(Vec<u8>, u64)>> {
+        self.dump_set(family, table, set, |payload| {
+            let elements =
+                attributes(attribute(payload.get(4..)?, 3)?).filter_map(|(_, element)| {
+                    let key = attribute(attribute(element, 1)?, 1)?.to_vec();
+                    let counter = attribute(attribute(element, 7)?, 2)?;
+                    Some((
+                        key,
+                        u64::from_be_bytes(attribute(counter, 2)?.try_into().ok()?),
+                    ))
+                });
+            Some(elements.collect())
+        })
+    }
+
+    fn dump_set<T>(
+        &self,
+        family: Family,
+        table: &str,
+        set: &str,
+        parse: impl Fn(&[u8]) -> Option<Vec<T>>,
+    ) -> io::Result<Vec<T>> {
         let mut request = Request::default();
         request
             .message(GET_ELEMENT, DUMP, &header(family.number(), 0))
-            .text(1, TABLE)
+            .text(1, table)
             .text(2, set);
-        let found = self.socket.dump(&request, parse_elements);
+        let found = self.socket.dump(&request, parse);
         match found {
             Ok(parts) => Ok(parts.into_iter().flatten().collect()),
             Err(error) => match ignore_gone(Err(error)) {

@@ -1,12 +1,12 @@
 //! Ports of the host that lead to containers: taken, so that no other program gets them.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::{fs, io, process};
 
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, bind, getsockname, listen, setsockopt,
-    socket, sockopt,
+    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket,
+    sockopt,
 };
 
 use swarm_proto::v1::{PortProtocol, TakenPort};
@@ -28,10 +28,7 @@ pub fn hold(
     port: u16,
     at: Option<IpAddr>,
 ) -> io::Result<(Option<OwnedFd>, u16)> {
-    let at = match at {
-        Some(IpAddr::V4(at)) => at,
-        _ => Ipv4Addr::UNSPECIFIED,
-    };
+    let at = at.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
     host.run(move || match take(protocol, port, at) {
         Ok((holder, port)) => Ok((Some(holder), port)),
         Err(error)
@@ -47,25 +44,32 @@ pub fn hold(
     })
 }
 
-fn take(protocol: u8, port: u16, at: Ipv4Addr) -> io::Result<(OwnedFd, u16)> {
+fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {
     let tcp = i32::from(protocol) == libc::IPPROTO_TCP;
     let kind = if tcp {
         SockType::Stream
     } else {
         SockType::Datagram
     };
-    let holder = socket(AddressFamily::Inet, kind, SockFlag::SOCK_CLOEXEC, None)?;
+    let family = if at.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
+    let holder = socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
     refuse_all(&holder)?;
     if tcp {
         setsockopt(&holder, sockopt::ReuseAddr, &true)?;
     }
-    let [a, b, c, d] = at.octets();
-    bind(holder.as_raw_fd(), &SockaddrIn::new(a, b, c, d, port))?;
+    bind(
+        holder.as_raw_fd(),
+        &SockaddrStorage::from(SocketAddr::new(at, port)),
+    )?;
     if tcp {
         // Otherwise others could share the port in the same way.
         listen(&holder, Backlog::new(1)?)?;
     }
-    let bound: SockaddrIn = getsockname(holder.as_raw_fd())?;
+    let bound = SocketAddr::try_from(rustix::net::getsockname(&holder)?)?;
     Ok((holder, bound.port()))
 }
 

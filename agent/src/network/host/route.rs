@@ -12,6 +12,12 @@ use super::netlink::{
     ignore_exists, ignore_gone,
 };
 
+mod devices;
+mod neighbours;
+mod ways;
+
+pub use ways::NewRoute;
+
 /// Bytes of an Ethernet address.
 pub type Mac = [u8; 6];
 
@@ -86,9 +92,11 @@ pub struct VethEnd<'a> {
     pub group: u32,
 }
 
-/// Which packets (of IPv4) go by which routing table.
+/// Which packets go by which routing table.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy<'a> {
+    /// Of the packets.
+    pub family: Family,
     /// The lowest is asked first.
     pub priority: u32,
     /// Number of the table.
@@ -107,7 +115,7 @@ impl Policy<'_> {
         const MARK: u16 = 10;
         const MASK: u16 = 16;
         let mut header = [0; 12];
-        header[0] = Family::V4.number();
+        header[0] = self.family.number();
         header[4] = self.table;
         header[7] = TO_TABLE;
         let message = request.message(kind, ACK | flags, &header);
@@ -139,13 +147,20 @@ fn link_header(family: u8, index: u32, up: bool) -> [u8; 16] {
     header
 }
 
-fn neighbour_header(family: u8, index: u32, state: u16, flags: u8) -> [u8; 12] {
-    let mut header = [0; 12];
-    header[0] = family;
-    header[4..8].copy_from_slice(&index.to_ne_bytes());
-    header[8..10].copy_from_slice(&state.to_ne_bytes());
-    header[10] = flags;
-    header
+fn write_end(request: &mut Request, end: VethEnd<'_>, mtu: u32) {
+    request
+        .text(libc::IFLA_IFNAME, end.name)
+        .u32(libc::IFLA_MTU, mtu);
+    if let Some(mac) = end.mac {
+        request.attr(libc::IFLA_ADDRESS, &mac);
+    }
+    if let Some(netns) = end.netns {
+        request.u32(libc::IFLA_NET_NS_FD, netns.as_raw_fd() as u32);
+    }
+    if let Some(master) = end.master {
+        request.u32(libc::IFLA_MASTER, master);
+    }
+    request.u32(libc::IFLA_GROUP, end.group);
 }
 
 fn address_header(addr: IpNet, index: u32) -> [u8; 8] {
@@ -185,12 +200,17 @@ pub(crate) fn parse_route(payload: &[u8]) -> Option<(u32, IpNet)> {
 
 /// Link, address and MAC of a permanent `RTM_NEWNEIGH`.
 pub(crate) fn parse_neighbour(payload: &[u8]) -> Option<(u32, IpAddr, Mac)> {
-    let index = as_u32(payload.get(4..8)?)?;
+    parse_neighbour_in(libc::NUD_PERMANENT, payload)
+}
+
+/// Link and attributes of an `RTM_NEWNEIGH` in one of these states.
+fn neighbour_in(states: u16, payload: &[u8]) -> Option<(u32, &[u8])> {
     let state = u16::from_ne_bytes(payload.get(8..10)?.try_into().ok()?);
-    if state & libc::NUD_PERMANENT == 0 {
-        return None;
-    }
-    let body = payload.get(12..)?;
+    (state & states != 0).then_some((as_u32(payload.get(4..8)?)?, payload.get(12..)?))
+}
+
+fn parse_neighbour_in(states: u16, payload: &[u8]) -> Option<(u32, IpAddr, Mac)> {
+    let (index, body) = neighbour_in(states, payload)?;
     Some((
         index,
         attribute(body, NDA_DST).and_then(address)?,
@@ -383,33 +403,18 @@ impl Route {
 
     /// Makes a veth pair, named and placed in one step. The far end is not up yet: the kernel refuses it here.
     pub fn add_veth(&self, near: VethEnd<'_>, far: VethEnd<'_>, mtu: u32) -> io::Result<()> {
-        fn end(request: &mut Request, end: VethEnd<'_>, mtu: u32) {
-            request
-                .text(libc::IFLA_IFNAME, end.name)
-                .u32(libc::IFLA_MTU, mtu);
-            if let Some(mac) = end.mac {
-                request.attr(libc::IFLA_ADDRESS, &mac);
-            }
-            if let Some(netns) = end.netns {
-                request.u32(libc::IFLA_NET_NS_FD, netns.as_raw_fd() as u32);
-            }
-            if let Some(master) = end.master {
-                request.u32(libc::IFLA_MASTER, master);
-            }
-            request.u32(libc::IFLA_GROUP, end.group);
-        }
         self.call(|request| {
             request.message(
                 libc::RTM_NEWLINK,
                 ACK | CREATE | EXCL,
                 &link_header(0, 0, true),
             );
-            end(request, near, mtu);
+            write_end(request, near, mtu);
             request.nest(libc::IFLA_LINKINFO, |info| {
                 info.text(IFLA_INFO_KIND, "veth")
                     .nest(IFLA_INFO_DATA, |data| {
                         data.nest_after(VETH_INFO_PEER, &link_header(0, 0, false), |peer| {
-                            end(peer, far, mtu);
+                            write_end(peer, far, mtu);
                         });
                     });
             });
@@ -425,10 +430,34 @@ impl Route {
         })
     }
 
+    /// Shows what a bridge passes of IPv6 to the packet rules, whatever the host does with other bridges.
+    pub fn filter_bridged_ipv6(&self, bridge: u32) -> io::Result<()> {
+        const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
+        self.call(|request| {
+            request
+                .message(libc::RTM_NEWLINK, ACK, &link_header(0, bridge, false))
+                .nest(libc::IFLA_LINKINFO, |info| {
+                    info.text(IFLA_INFO_KIND, "bridge")
+                        .nest(IFLA_INFO_DATA, |data| {
+                            data.u8(IFLA_BR_NF_CALL_IP6TABLES, 1);
+                        });
+                });
+        })
+    }
+
     /// Brings a link up.
     pub fn set_up(&self, index: u32) -> io::Result<()> {
         self.call(|request| {
             request.message(libc::RTM_NEWLINK, ACK, &link_header(0, index, true));
+        })
+    }
+
+    /// Sets the Ethernet address of a link.
+    pub fn set_mac(&self, index: u32, mac: Mac) -> io::Result<()> {
+        self.call(|request| {
+            request
+                .message(libc::RTM_NEWLINK, ACK, &link_header(0, index, false))
+                .attr(libc::IFLA_ADDRESS, &mac);
         })
     }
 
@@ -505,43 +534,6 @@ impl Route {
         }))
     }
 
-    /// Adds or replaces a route: through `gateway`, or straight onto the link.
-    pub fn set_route(
-        &self,
-        index: u32,
-        destination: IpNet,
-        gateway: Option<IpAddr>,
-    ) -> io::Result<()> {
-        let scope = match gateway {
-            Some(_) => libc::RT_SCOPE_UNIVERSE,
-            None => libc::RT_SCOPE_LINK,
-        };
-        let header = [
-            Family::of(destination.addr()).number(),
-            destination.prefix_len(),
-            0,
-            0,
-            libc::RT_TABLE_MAIN,
-            libc::RTPROT_STATIC,
-            scope,
-            libc::RTN_UNICAST,
-            0,
-            0,
-            0,
-            0,
-        ];
-        self.call(|request| {
-            request.message(libc::RTM_NEWROUTE, ACK | CREATE | REPLACE, &header);
-            if destination.prefix_len() > 0 {
-                request.attr(libc::RTA_DST, &octets(destination.network()));
-            }
-            request.u32(libc::RTA_OIF, index);
-            if let Some(gateway) = gateway {
-                request.attr(libc::RTA_GATEWAY, &octets(gateway));
-            }
-        })
-    }
-
     /// Adds a default route that leads to `gateway` on the link, whatever addresses that has: in a table of its own,
     /// or as a last resort.
     pub fn set_detour(&self, index: u32, gateway: IpAddr, table: Option<u8>) -> io::Result<()> {
@@ -607,8 +599,8 @@ impl Route {
         ignore_gone(self.call(|request| policy.write(request, libc::RTM_DELRULE, 0)))
     }
 
-    /// Has a program see, and change, what leaves by a link. Already there is success.
-    pub fn filter_leaving(&self, index: u32, program: BorrowedFd<'_>) -> io::Result<()> {
+    /// Has a program see, and change, what arrives by a link, or what leaves. It replaces ours in one step.
+    pub fn filter(&self, index: u32, arrives: bool, program: BorrowedFd<'_>) -> io::Result<()> {
         const KIND: u16 = 1;
         const OPTIONS: u16 = 2;
         const PROGRAM: u16 = 6;
@@ -616,6 +608,7 @@ impl Route {
         /// What the program answers decides.
         const DIRECT: u32 = 1;
         const CLSACT: u32 = 0xffff_fff1;
+        const ARRIVING: u32 = 0xffff_fff2;
         const LEAVING: u32 = 0xffff_fff3;
         const HANDLE: u32 = 0xffff_0000;
         let header = |handle: u32, parent: u32, info: u32| {
@@ -633,119 +626,17 @@ impl Route {
                 .text(KIND, "clsact");
         }))?;
         let all = u32::from((libc::ETH_P_ALL as u16).to_be());
-        ignore_exists(self.call(|request| {
-            let header = header(1, LEAVING, 1 << 16 | all);
+        self.call(|request| {
+            let header = header(1, if arrives { ARRIVING } else { LEAVING }, 1 << 16 | all);
             request
-                .message(libc::RTM_NEWTFILTER, ACK | CREATE | EXCL, &header)
+                .message(libc::RTM_NEWTFILTER, ACK | CREATE | REPLACE, &header)
                 .text(KIND, "bpf")
                 .nest(OPTIONS, |options| {
                     options
                         .u32(PROGRAM, program.as_raw_fd() as u32)
                         .u32(FLAGS, DIRECT);
                 });
-        }))
-    }
-
-    /// Adds or replaces a permanent neighbour.
-    pub fn set_neighbour(&self, index: u32, addr: IpAddr, mac: Mac) -> io::Result<()> {
-        let family = Family::of(addr).number();
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(family, index, libc::NUD_PERMANENT, 0),
-                )
-                .attr(NDA_DST, &octets(addr))
-                .attr(NDA_LLADDR, &mac);
         })
-    }
-
-    /// Removes a neighbour. Already gone is success.
-    pub fn remove_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
-        let family = Family::of(addr).number();
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(family, index, 0, 0),
-                )
-                .attr(NDA_DST, &octets(addr));
-        }))
-    }
-
-    /// Adds or replaces the tunnel address behind which a VXLAN device finds a MAC address.
-    pub fn set_forwarding(&self, index: u32, mac: Mac, vtep: IpAddr) -> io::Result<()> {
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(AF_BRIDGE, index, libc::NUD_PERMANENT, libc::NTF_SELF),
-                )
-                .attr(NDA_LLADDR, &mac)
-                .attr(NDA_DST, &octets(vtep));
-        })
-    }
-
-    /// Removes it. Already gone is success.
-    pub fn remove_forwarding(&self, index: u32, mac: Mac) -> io::Result<()> {
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(AF_BRIDGE, index, 0, libc::NTF_SELF),
-                )
-                .attr(NDA_LLADDR, &mac);
-        }))
-    }
-
-    /// Tells a bridge, for good, behind which of its ports a MAC address is.
-    pub fn set_station(&self, port: u32, mac: Mac) -> io::Result<()> {
-        self.call(|request| {
-            request
-                .message(
-                    libc::RTM_NEWNEIGH,
-                    ACK | CREATE | REPLACE,
-                    &neighbour_header(AF_BRIDGE, port, libc::NUD_NOARP, libc::NTF_MASTER),
-                )
-                .attr(NDA_LLADDR, &mac);
-        })
-    }
-
-    /// Takes it back, if the bridge has it behind that port. Already gone is success.
-    pub fn remove_station(&self, port: u32, mac: Mac) -> io::Result<()> {
-        ignore_gone(self.call(|request| {
-            request
-                .message(
-                    libc::RTM_DELNEIGH,
-                    ACK,
-                    &neighbour_header(AF_BRIDGE, port, 0, libc::NTF_MASTER),
-                )
-                .attr(NDA_LLADDR, &mac);
-        }))
-    }
-
-    /// Permanent neighbours of all links: link, address, MAC.
-    pub fn neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
-        self.neighbour_dump(BOTH)
-    }
-
-    /// Forwarding entries of all VXLAN devices: link, MAC, tunnel address.
-    pub fn forwarding(&self) -> io::Result<Vec<(u32, Mac, IpAddr)>> {
-        let found = self.neighbour_dump(AF_BRIDGE)?;
-        Ok(found
-            .into_iter()
-            .map(|(index, vtep, mac)| (index, mac, vtep))
-            .collect())
-    }
-
-    fn neighbour_dump(&self, family: u8) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
-        let mut request = Request::default();
-        request.message(libc::RTM_GETNEIGH, DUMP, &neighbour_header(family, 0, 0, 0));
-        self.socket.dump(&request, parse_neighbour)
     }
 }
 

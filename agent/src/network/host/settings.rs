@@ -130,9 +130,9 @@ impl HostSettings {
 }
 
 /// Takes our rules for these links out of iptables' chain for forwarded packets.
-pub(crate) fn forget_links(host: &Host, links: &[&str]) -> io::Result<()> {
-    let rules = host.nft.rules(libc::NFPROTO_IPV4 as u8, "filter")?;
-    let mut batch = Batch::new(Family::V4);
+pub(crate) fn forget_links(host: &Host, family: Family, links: &[&str]) -> io::Result<()> {
+    let rules = host.nft.rules(family.number(), "filter")?;
+    let mut batch = Batch::new(family);
     let ours = |rule: &&firewall::Rule| {
         let mut links = links.iter();
         rule.chain == "FORWARD" && rule.allows && links.any(|link| firewall::names(rule, link))
@@ -147,17 +147,16 @@ fn forwarding(link: &str) -> String {
     format!("ipv4/conf/{link}/forwarding")
 }
 
-fn bridge_settings(link: &str) -> [(String, &'static str); 3] {
+fn bridge_settings(link: &str) -> [(String, &'static str); 2] {
     [
         (forwarding(link), "1"),
         // A published port also answers at 127.0.0.1.
         (format!("ipv4/conf/{link}/route_localnet"), "1"),
-        (format!("ipv6/conf/{link}/disable_ipv6"), "1"),
     ]
 }
 
 /// Links by which packets for containers may come in.
-fn uplinks<'a>(links: &'a [Link], ours: &[String]) -> impl Iterator<Item = &'a str> {
+pub(crate) fn uplinks<'a>(links: &'a [Link], ours: &[String]) -> impl Iterator<Item = &'a str> {
     let own = links.iter().filter(|link| link.master.is_none());
     own.map(|link| link.name.as_str()).filter(|name| {
         !["lo", INGRESS].contains(name)

@@ -10,8 +10,8 @@ use tokio::io::unix::AsyncFd;
 use super::netlink::Socket;
 use super::netns;
 
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV4_NETCONF`
-const ROUTING: [u32; 5] = [1, 5, 7, 8, 24];
+/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR`, `_IPV4_NETCONF`, `_IPV6_NETCONF`
+const ROUTING: [u32; 7] = [1, 5, 7, 8, 9, 24, 25];
 /// `NFNLGRP_NFTABLES`
 const PACKET_RULES: [u32; 1] = [7];
 

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use ipnet::IpNet;
 use swarm_proto::NetworkId;
+use swarm_proto::network::{INGRESS_IPV6, embed};
 
 use super::{LINK, Plan, Port, is_ingress, plan};
 use crate::network::host::Host;
@@ -14,7 +15,7 @@ use crate::network::host::family::{Family, octets};
 use crate::network::host::firewall::{Chain, Rule};
 use crate::network::host::netns;
 use crate::network::host::nft::{
-    Batch, Hook, INGRESS_TABLE, TYPE_ADDR_PROTO_PORT, TYPE_PROTO_PORT, Value, address_and_port,
+    Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port, address_protocol_and_port,
 };
 use crate::network::host::ports::{hold, program_at};
 use crate::network::host::route::Policy;
@@ -33,8 +34,8 @@ const CLOSED_AT: &str = "closed-at";
 const TABLE: u8 = 101;
 /// Marks packets that go by that table. It lies in no other program's usual bits.
 const TO_TASKS: Ipv4Addr = Ipv4Addr::new(1, 0, 87, 83);
-/// Headers of IP and TCP.
-const HEADERS: u32 = 40;
+/// Bytes.
+const TCP_HEADER: u32 = 20;
 
 /// What this node has on the ingress network.
 #[derive(Debug, Default)]
@@ -61,13 +62,14 @@ impl NodePlace {
 
     /// Takes link and rules from the host.
     pub fn remove(host: &Host) -> Result<(), NetworkError> {
-        let mut batch = Batch::of(Family::V4, INGRESS_TABLE);
-        batch.add_table();
-        batch.remove_table();
-        host.nft
-            .commit(batch)
-            .map_err(failed_to("remove the rules of published ports"))?;
-        let policies = policies().into_iter();
+        for family in Family::BOTH {
+            remove_rules(host, family).map_err(failed_to("remove the rules of published ports"))?;
+        }
+        for policy in policies(Family::V6) {
+            // The kernel may have no IPv6.
+            let _ = host.route.remove_policy(policy);
+        }
+        let policies = policies(Family::V4).into_iter();
         let removed = policies.map(|policy| host.route.remove_policy(policy));
         removed
             .chain([host.route.remove_link(LINK)])
@@ -143,7 +145,11 @@ impl NodePlace {
             self.known.clear();
         }
         for task in tasks.difference(&self.known.clone()) {
-            host.route.set_neighbour(link, *task, mac_of(*task))?;
+            let first = match task {
+                IpAddr::V6(embedded) => Ipv4Addr::from_bits(embedded.to_bits() as u32).into(),
+                IpAddr::V4(_) => *task,
+            };
+            host.route.set_neighbour(link, *task, mac_of(first))?;
             self.known.insert(*task);
         }
         for task in self.known.clone().difference(tasks) {
@@ -158,20 +164,31 @@ impl NodePlace {
             return Ok(());
         };
         let open = |port: &Port| self.held.contains_key(port);
-        let batch = rules(plan, self.mtu, open);
-        let written = host.nft.commit(batch).and_then(|()| look(host));
+        let needs_ipv6 = plan.has_ipv6()
+            || self
+                .held
+                .keys()
+                .any(|port| port.at.is_some_and(|at| at.is_ipv6()));
+        let write = |family| match family == Family::V4 || needs_ipv6 {
+            true => host.nft.commit(rules(family, plan, self.mtu, open)),
+            false => remove_rules(host, family),
+        };
+        let written = Family::BOTH
+            .into_iter()
+            .try_for_each(write)
+            .and_then(|()| look(host));
         self.written = Some(written.map_err(failed_to("write the rules of published ports"))?);
         Ok(())
     }
 
     /// Puts back rules that others have removed, and takes ports that have become free. True if anything was missing.
     pub fn mend(&mut self, host: &Host) -> Result<bool, NetworkError> {
-        let Some(own) = self.plan.as_ref().map(|plan| plan.own) else {
+        let Some(plan) = &self.plan else {
             return Ok(false);
         };
         let link = host.route.link(LINK);
         let led = link.and_then(|link| match link {
-            Some(link) => lead_to_tasks(host, link.index, own),
+            Some(link) => lead_to_tasks(host, link.index, plan),
             // Made anew with the overlay's end.
             None => Ok(()),
         });
@@ -189,10 +206,26 @@ impl NodePlace {
     }
 }
 
+fn remove_rules(host: &Host, family: Family) -> io::Result<()> {
+    // Asking is much quicker than a change that changes nothing.
+    if !host
+        .nft
+        .chains()?
+        .iter()
+        .any(|chain| chain.table == INGRESS_TABLE && chain.family == family.number())
+    {
+        return Ok(());
+    }
+    let mut batch = Batch::of(family, INGRESS_TABLE);
+    batch.remove_table();
+    host.nft.commit(batch)
+}
+
 fn look(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
     let mut chains = host.nft.chains()?;
     chains.retain(|chain| chain.table == INGRESS_TABLE);
-    let rules = host.nft.rules(Family::V4.number(), INGRESS_TABLE)?;
+    let mut rules = host.nft.rules(Family::V4.number(), INGRESS_TABLE)?;
+    rules.extend(host.nft.rules(Family::V6.number(), INGRESS_TABLE)?);
     Ok((chains, rules))
 }
 
@@ -211,26 +244,14 @@ impl Inner {
             return Ok(());
         };
         let network = NetworkId::from(&view.network.id);
-        let Some(plan) = plan(view, underlay.addr) else {
+        let Some(plan) = plan(view, underlay.of(&view.network).addr) else {
             return self.leave_place(&network);
         };
         let earlier = self.place.lock().network().cloned();
         if let Some(earlier) = earlier.filter(|earlier| *earlier != network) {
             self.leave_place(&earlier)?;
         }
-        let slot = self.network_slot(&network);
-        let mut slot = slot.lock();
-        let mut overlay = match slot.take() {
-            Some(overlay) => overlay,
-            None => Overlay::open_or_create(&self.network_path(&network)).map_err(failed_to(
-                format!("create the namespace of network {network}"),
-            ))?,
-        };
-        let done = self
-            .sync_network(&mut overlay, view)
-            .and_then(|()| self.place_node(&mut overlay, &network, plan));
-        *slot = Some(overlay);
-        done
+        self.with_overlay(&network, |overlay| self.place_node(overlay, &network, plan))
     }
 
     fn place_node(
@@ -241,22 +262,29 @@ impl Inner {
     ) -> Result<(), NetworkError> {
         let host = self.host.lock();
         // With it come forwarding, and the rules that keep it from everybody else.
-        let pools = &self.config.gateway_pools;
+        let pools = &self.gateway_pools();
         let mtu = self.gateway_mtu();
         self.gateway.lock().ensure_bridge(&host, pools, mtu)?;
+        if plan.has_ipv6() && !self.ipv6.lock().is_on() {
+            self.sync_ipv6(&host, &self.gateway.lock())?;
+        }
         let mut place = self.place.lock();
         let mut link = || -> io::Result<()> {
             let netns = host.descriptor()?;
             let own = plan.own.addr();
-            let link = overlay.plug(&Owner::Node, (&host.route, netns.as_fd()), LINK, own)?;
-            lead_to_tasks(&host, link.index, plan.own)?;
+            let link = overlay.plug(&Owner::Node, (&host.route, netns.as_fd()), LINK, &[own])?;
+            lead_to_tasks(&host, link.index, &plan)?;
             place.know_tasks(&host, link.index, &plan.tasks)
         };
         link().map_err(failed_to("give this node its place on the ingress network"))?;
         place.network = Some(network.clone());
-        place.mtu = overlay.mtu();
+        let mtu = self
+            .path_mtu(network)
+            .unwrap_or(u32::MAX)
+            .min(overlay.mtu());
+        let old_mtu = std::mem::replace(&mut place.mtu, mtu);
         let old = place.plan.replace(plan);
-        if old != place.plan {
+        if old != place.plan || old_mtu != mtu {
             // Until the kernel has them.
             place.written = None;
         }
@@ -289,6 +317,8 @@ impl Inner {
         if self.place.lock().network() != Some(network) {
             return Ok(());
         }
+        // Or the keeper would put it back.
+        self.place.lock().plan = None;
         NodePlace::remove(&self.host.lock())?;
         self.detach_network(&Owner::Node, network)?;
         *self.place.lock() = NodePlace::default();
@@ -297,15 +327,22 @@ impl Inner {
 }
 
 /// Addresses, settings and routes of the node's link. What is there already stays, and nobody is told of a change.
-fn lead_to_tasks(host: &Host, link: u32, own: IpNet) -> io::Result<()> {
+fn lead_to_tasks(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
     host.run(|| {
+        if plan.has_ipv6() {
+            netns::allow_ipv6(LINK)?;
+        }
         let settings = [
             ("ipv4", "forwarding", "1"),
             // A published port also answers at 127.0.0.1.
             ("ipv4", "route_localnet", "1"),
             // Who checks where answers come from must look where they belong.
             ("ipv4", "src_valid_mark", "1"),
-            ("ipv6", "disable_ipv6", "1"),
+            (
+                "ipv6",
+                "disable_ipv6",
+                if plan.has_ipv6() { "0" } else { "1" },
+            ),
         ]
         .map(|(family, name, value)| (format!("{family}/conf/{LINK}/{name}"), value));
         for (setting, value) in settings {
@@ -315,23 +352,41 @@ fn lead_to_tasks(host: &Host, link: u32, own: IpNet) -> io::Result<()> {
         }
         Ok(())
     })?;
-    host.route.add_address(link, IpNet::from(own.addr()))?;
     host.route.set_up(link)?;
-    host.route.set_route_in(TABLE, link, own.trunc())?;
-    let mut policies = policies().into_iter();
-    policies.try_for_each(|policy| host.route.add_policy(policy))
+    for family in Family::BOTH
+        .into_iter()
+        .filter(|family| *family == Family::V4 || plan.has_ipv6())
+    {
+        let own = own(plan, family);
+        host.route.add_address(link, IpNet::from(own.addr()))?;
+        host.route.set_route_in(TABLE, link, own.trunc())?;
+        policies(family)
+            .into_iter()
+            .try_for_each(|policy| host.route.add_policy(policy))?;
+    }
+    Ok(())
+}
+
+/// The node's address of that family.
+fn own(plan: &Plan, family: Family) -> IpNet {
+    match family {
+        Family::V4 => plan.own,
+        Family::V6 => embed(INGRESS_IPV6, plan.own.addr()),
+    }
 }
 
 /// Packets for tasks go by a table of their own; answers, which have come in by the link, by the host's, whomever they
 /// are for.
-fn policies() -> [Policy<'static>; 2] {
+fn policies(family: Family) -> [Policy<'static>; 2] {
     let all = Policy {
+        family,
         priority: u32::from(TABLE) - 1,
         table: libc::RT_TABLE_MAIN,
         arrives_by: Some(LINK),
         marked: None,
     };
     let marked = Policy {
+        family,
         priority: TABLE.into(),
         table: TABLE,
         arrives_by: None,
@@ -386,12 +441,11 @@ fn chain_of(port: &Port) -> String {
 }
 
 /// All rules of published ports, in place of what is there.
-fn rules(plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
+fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     const ARRIVAL: u32 = 0;
     const INPUT: u32 = 1;
     const OUTPUT: u32 = 3;
     const DEPARTURE: u32 = 4;
-    let family = Family::V4;
     let hook = |kind, hook, priority| {
         Some(Hook {
             kind,
@@ -402,10 +456,23 @@ fn rules(plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     let mut batch = Batch::of(family, INGRESS_TABLE);
     batch.replace_table();
     batch.add_verdict_map(PORTS, (TYPE_PROTO_PORT, 8));
-    batch.add_verdict_map(PORTS_AT, (TYPE_ADDR_PROTO_PORT, 12));
+    batch.add_verdict_map(PORTS_AT, address_protocol_and_port(family));
     batch.add_set(CLOSED, (TYPE_PROTO_PORT, 8), None);
-    batch.add_set(CLOSED_AT, (TYPE_ADDR_PROTO_PORT, 12), None);
+    batch.add_set(CLOSED_AT, address_protocol_and_port(family), None);
     for (port, backends) in plan.ports.iter().filter(|(port, _)| open(port)) {
+        let backends: Vec<_> = backends
+            .iter()
+            .filter(|(addr, _)| Family::of(*addr) == family)
+            .collect();
+        // Where no task has IPv6, the port's IPv6 side is not ours.
+        if !port
+            .at
+            .map_or(family == Family::V4 || !backends.is_empty(), |at| {
+                Family::of(at) == family
+            })
+        {
+            continue;
+        }
         let (ports, closed) = match port.at {
             Some(_) => (PORTS_AT, CLOSED_AT),
             None => (PORTS, CLOSED),
@@ -431,6 +498,7 @@ fn rules(plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     }
     for (chain, number) in [("publish", ARRIVAL), ("publish-local", OUTPUT)] {
         batch.add_chain(chain, hook("nat", number, -100));
+        batch.spare_ipv6_loopback(chain);
         batch.add_rule(chain, |rule| {
             rule.is_local(true)
                 .load_address_protocol_and_port()
@@ -449,7 +517,7 @@ fn rules(plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
         batch.add_rule(chain, |rule| {
             rule.is_from_opener(true)
                 .is_translated()
-                .is_answered_from(plan.own.trunc())
+                .is_answered_from(own(plan, family).trunc())
                 .mark(TO_TASKS.into());
         });
     }
@@ -464,7 +532,8 @@ fn rules(plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
         rule.arrives_by(LINK, true).mark(TO_TASKS.into());
     });
     // Its packets are smaller than those of other links.
-    let segment = u16::try_from(mtu.saturating_sub(HEADERS)).unwrap_or(u16::MAX);
+    let segment =
+        u16::try_from(mtu.saturating_sub(family.header() + TCP_HEADER)).unwrap_or(u16::MAX);
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).is_syn().limit_segments(segment);
     });

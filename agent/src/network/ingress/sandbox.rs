@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd as _;
 
 use ipnet::IpNet;
 
 use super::LINK;
-use crate::bpf::{self, Register, instruction};
+use crate::bpf::{self, CLASSIFIER, Register, instruction};
 use crate::network::host::family::{Family, octets};
 use crate::network::host::netns::{self, Netns};
 use crate::network::host::nft::{Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value};
@@ -23,10 +23,11 @@ use crate::network::overlay::mac_of;
 const TABLE: u8 = 100;
 /// Stands for all nodes: the program writes the real one's Ethernet address.
 const SOMEBODY: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
+const SOMEBODY6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 /// Ports inside that are published.
 const TARGETS: &str = "targets";
 
-/// Gives the link its address and the answers their way. `subnet` is that of the ingress network.
+/// Gives the link an address and the answers their way. `subnet` is the IPv4 one of the ingress network.
 pub(in crate::network) fn connect(
     sandbox: &Netns,
     link: &Link,
@@ -39,27 +40,29 @@ pub(in crate::network) fn connect(
         netns::sysctl(&format!("ipv4/conf/{LINK}/rp_filter"), "2")
     })?;
     let route = &sandbox.route;
+    let somebody = if addr.is_ipv4() { SOMEBODY } else { SOMEBODY6 };
+    if addr.is_ipv6() {
+        sandbox.allow_ipv6(&["lo", LINK])?;
+    }
     // Alone, or other tasks of the network would be neighbours.
     route.add_address(link.index, IpNet::from(addr))?;
     route.set_up(link.index)?;
-    route.set_neighbour(link.index, SOMEBODY, mac_of(Ipv4Addr::UNSPECIFIED.into()))?;
+    route.set_neighbour(link.index, somebody, mac_of(Ipv4Addr::UNSPECIFIED.into()))?;
     let program = bpf::load(CLASSIFIER, &to_the_marked())?;
-    route.filter_leaving(link.index, program.as_fd())?;
-    route.set_detour(link.index, SOMEBODY, Some(TABLE))?;
+    route.filter(link.index, false, program.as_fd())?;
+    route.set_detour(link.index, somebody, Some(TABLE))?;
     if !has_gateway {
         // An answer needs a route before it can have a better one.
-        route.set_detour(link.index, SOMEBODY, None)?;
+        route.set_detour(link.index, somebody, None)?;
     }
     route.add_policy(Policy {
+        family: Family::of(addr),
         priority: TABLE.into(),
         table: TABLE,
         arrives_by: None,
         marked: Some(subnet),
     })
 }
-
-/// `BPF_PROG_TYPE_SCHED_CLS`
-const CLASSIFIER: u32 = 3;
 
 /// Writes a packet's mark over the last four bytes of the address that it goes to.
 fn to_the_marked() -> Vec<u64> {
@@ -89,6 +92,7 @@ fn to_the_marked() -> Vec<u64> {
 /// The packet rules of a published task. `gateway` is its address on the gateway bridge: what a program that does not
 /// ask for an address answers from.
 pub(in crate::network) fn rules(
+    family: Family,
     subnet: IpNet,
     gateway: Option<IpAddr>,
     targets: &BTreeSet<(u8, u16)>,
@@ -102,7 +106,7 @@ pub(in crate::network) fn rules(
             priority,
         })
     };
-    let mut batch = Batch::of(Family::of(subnet.addr()), INGRESS_TABLE);
+    let mut batch = Batch::of(family, INGRESS_TABLE);
     batch.replace_table();
     batch.add_set(TARGETS, (TYPE_PROTO_PORT, 8), None);
     let elements: Vec<_> = targets
@@ -124,9 +128,7 @@ pub(in crate::network) fn rules(
     });
     // News of the way, such as the size of packets that it takes.
     batch.add_rule("enter", |rule| {
-        rule.arrives_by(LINK, true)
-            .protocol(libc::IPPROTO_ICMP as u8)
-            .accept();
+        rule.arrives_by(LINK, true).protocol(family.icmp()).accept();
     });
     batch.add_rule("enter", |rule| {
         rule.arrives_by(LINK, true).drop();

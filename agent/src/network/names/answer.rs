@@ -64,10 +64,10 @@ impl Table {
             .iter()
             .filter_map(|service| Some((service.id.as_str(), service.names.first()?.as_str())))
             .collect();
-        let vip_of: BTreeMap<&str, Option<IpAddr>> = network
-            .services
-            .iter()
-            .map(|service| (service.id.as_str(), service.vip))
+        let vip_of: BTreeMap<(&str, bool), IpAddr> = (network.services.iter())
+            .filter_map(|service| {
+                Some(((service.id.as_str(), service.vip?.is_ipv6()), service.vip?))
+            })
             .collect();
         for task in &network.tasks {
             if let Some(service) = name_of.get(task.service.as_str()) {
@@ -81,7 +81,9 @@ impl Table {
                     &[task.addr],
                 );
             }
-            let vip = vip_of.get(task.service.as_str()).copied().flatten();
+            let vip = vip_of
+                .get(&(task.service.as_str(), task.addr.is_ipv6()))
+                .copied();
             let answers: &[IpAddr] = if task.ready { &[task.addr] } else { &[] };
             for alias in &task.aliases {
                 match vip {
@@ -282,6 +284,10 @@ pub fn encode(mut answer: Message, limit: Option<usize>) -> Option<Vec<u8>> {
 /// How large an answer the asker takes over UDP.
 #[must_use]
 pub fn udp_limit(packet: &[u8]) -> usize {
+    // Without additional records it has no EDNS, and need not be read twice.
+    if packet.get(10..12) == Some(&[0, 0]) {
+        return UDP_MIN;
+    }
     Message::from_vec(packet)
         .ok()
         .and_then(|query| query.edns)

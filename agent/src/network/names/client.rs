@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Stdio;
@@ -22,7 +21,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::super::config::DataplaneConfig;
-use super::super::overlay::endpoint_addr;
 use super::super::sandbox::{PERSONS, SandboxPlan, label};
 use super::super::{NetworkError, NetworkView};
 use super::handover;
@@ -31,7 +29,7 @@ use super::wire::{
 };
 use crate::owner::Owner;
 use crate::process::Handle;
-use crate::timing::{NAMES_ADOPT_MAX, NAMES_MAX, NAMES_RETRY, NAMES_RETRY_MAX};
+use crate::timing::{NAMES_ADOPT_MAX, NAMES_MAX, NAMES_RETRY, NAMES_RETRY_MAX, TRIAL_MAX};
 
 /// Callers wait for their own request: more in the queue would only wait as well.
 const QUEUE: usize = 64;
@@ -39,6 +37,8 @@ const QUEUE: usize = 64;
 /// What one request is about; its contents are read when it is sent, so that the newest wins.
 #[derive(Clone, Debug)]
 enum About {
+    /// Only whether it answers.
+    Nothing,
     Everything,
     Sandbox(String),
     Network(String),
@@ -179,6 +179,16 @@ impl Names {
         }
     }
 
+    /// Whether the server answers in the time that a container would wait. One that goes on being silent is replaced.
+    pub async fn answers(&self) -> bool {
+        let is_needed = !self.desired.lock().sandboxes.is_empty();
+        !is_needed
+            || matches!(
+                timeout(TRIAL_MAX, self.tell(About::Nothing)).await,
+                Ok(Ok(_))
+            )
+    }
+
     /// Ends the server, unless a person's container needs it.
     pub async fn end(&self) {
         if !self.desired.lock().sandboxes.is_empty() {
@@ -210,23 +220,29 @@ impl Drop for Names {
 
 /// What a network's table means for names.
 pub fn names_of(view: &NetworkView) -> NetworkNames {
-    let services = view.services.values().map(|service| ServiceNames {
-        id: service.service_id.clone(),
-        names: std::iter::once(&service.name)
-            .chain(&service.aliases)
-            .cloned()
-            .collect(),
-        vip: service.vip.parse::<IpAddr>().ok(),
+    let services = view.services.values().flat_map(|service| {
+        let vips = service
+            .vips()
+            .map(Some)
+            .chain(service.vip.is_empty().then_some(None));
+        vips.map(|vip| ServiceNames {
+            id: service.service_id.clone(),
+            names: std::iter::once(&service.name)
+                .chain(&service.aliases)
+                .cloned()
+                .collect(),
+            vip,
+        })
     });
-    let tasks = view.endpoints.values().filter_map(|endpoint| {
-        Some(TaskNames {
+    let tasks = view.endpoints.values().flat_map(|endpoint| {
+        endpoint.addrs().map(|addr| TaskNames {
             id: endpoint.task_id.clone(),
             service: endpoint.service_id.clone(),
             place: match endpoint.slot {
                 0 => endpoint.node_id.clone(),
                 slot => slot.to_string(),
             },
-            addr: endpoint_addr(endpoint)?,
+            addr,
             aliases: endpoint.aliases.clone(),
             ready: endpoint.ready && !endpoint.draining,
         })
@@ -424,6 +440,7 @@ impl Feeder {
     fn requests(&self, about: &About) -> Vec<Request> {
         let desired = self.desired.lock();
         match about {
+            About::Nothing => vec![Request::Hello(VERSION)],
             About::Everything => desired.requests(),
             About::Sandbox(id) => match desired.sandboxes.get(id) {
                 Some(Some(names)) => vec![Request::Sandbox(names.clone())],

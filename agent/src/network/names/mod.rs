@@ -60,7 +60,7 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
 ///
 /// # Errors
 /// A sentence for people, when the arguments are wrong or the socket cannot be opened.
-pub fn names_main(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
+pub(super) fn names_main(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
     let args = parse(args)?;
     // SAFETY: the agent has made them for this process, and nothing else has looked at them yet.
     let inherited = unsafe { Inherited::take_in(&args.sockets) };

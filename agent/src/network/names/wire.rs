@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Of the messages below.
-pub const VERSION: u32 = 6;
+pub const VERSION: u32 = 7;
 /// No frame is larger: some hundred thousand endpoints.
 const FRAME_MAX: u32 = 32 << 20;
 
@@ -88,7 +88,7 @@ pub struct NetworkNames {
     pub tasks: Vec<TaskNames>,
 }
 
-/// A service in a network.
+/// A service in a network, once for each of its virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceNames {
     /// The service.
@@ -99,7 +99,7 @@ pub struct ServiceNames {
     pub vip: Option<IpAddr>,
 }
 
-/// A task in a network, or a person's container.
+/// A task in a network, or a person's container, once for each of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskNames {
     /// The task.

@@ -64,7 +64,7 @@ impl Group {
         Ok(self.is_voter(id))
     }
 
-    pub(super) fn is_voter(&self, id: u64) -> bool {
+    pub(crate) fn is_voter(&self, id: u64) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics

@@ -17,7 +17,7 @@ use swarm_store::{ProposeError, State};
 use tonic::Status;
 
 use super::super::files::is_replaced;
-use super::super::{create, error, expecting, remove, service, update, validate};
+use super::super::{create, error, expecting, network, remove, service, update, validate};
 use crate::clock::{since_epoch, timestamp};
 
 /// The label that says to which stack an object belongs: Docker's.
@@ -26,7 +26,7 @@ const NAMESPACE: &str = "com.docker.stack.namespace";
 /// What a stack is to have.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Wanted {
-    stack: String,
+    pub(super) stack: String,
     /// What it has besides is removed.
     prune: bool,
     pub(super) dry_run: bool,
@@ -229,39 +229,48 @@ impl Planner<'_> {
 
     fn network(&mut self, spec: &NetworkSpec) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Network, spec.name());
-        let mtu = validate::network_spec(spec).map_err(error::invalid)?;
-        let spec = NetworkSpec {
+        let new = network::creation(NetworkSpec {
             annotations: self.labelled(spec.annotations.clone()),
-            driver: "overlay".to_owned(),
             ..spec.clone()
-        };
+        })?;
         let Some(old) = self.state.network_by_name(name).cloned() else {
-            let new = Network {
-                id: random_id(),
-                spec: Some(spec.clone()),
-                mtu,
-                ..Network::default()
-            };
             self.act(vec![create(object::Object::Network(new))])?;
             self.step(StackAction::Create, kind, name, String::new());
             self.was(kind, name, None);
             return Ok(());
         };
-        let old = old.spec.clone().unwrap_or_default();
+        let (has, old) = (
+            old.cidrs().collect::<Vec<_>>(),
+            old.spec.clone().unwrap_or_default(),
+        );
         self.check_owner(kind, name, old.annotations.as_ref())?;
+        let [first, wanted] =
+            [&old, spec].map(|spec| spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs));
         // Others may have written its labels, and what is as good as nothing.
         let settings = [
+            ("driver", old.kind() != spec.kind()),
+            ("enable_ipv4", old.no_ipv4 != spec.no_ipv4),
+            ("enable_ipv6", old.ipv6 != spec.ipv6),
             ("driver_opts", old.driver_opts != spec.driver_opts),
             ("internal", old.internal != spec.internal),
             ("attachable", old.attachable != spec.attachable),
-            (
-                "ipam",
-                old.ipam.clone().unwrap_or_default() != spec.ipam.clone().unwrap_or_default(),
-            ),
+            ("ipam", !first.iter().all(|pool| wanted.contains(pool))),
         ];
         if let Some((setting, _)) = settings.iter().find(|(_, differs)| *differs) {
             return Err(Status::failed_precondition(format!(
                 "network {name} is there with another {setting}, and a network cannot be changed: give the new one another name, or remove the stack first"
+            )));
+        }
+        // A deployment can be undone, and a subnet cannot be taken away.
+        if let Some(new) = wanted.iter().find(|pool| {
+            !pool
+                .subnet
+                .parse()
+                .is_ok_and(|subnet| has.contains(&subnet))
+        }) {
+            return Err(Status::failed_precondition(format!(
+                "network {name} is there with another ipam: first `swarm network update --subnet-add {} {name}`",
+                new.subnet
             )));
         }
         self.step(StackAction::Keep, kind, name, String::new());
@@ -355,6 +364,10 @@ impl Planner<'_> {
         };
         let old_spec = old.spec.clone().unwrap_or_default();
         self.check_owner(kind, name, old_spec.annotations.as_ref())?;
+        // A deployment does not take away the replicas that the load has asked for.
+        if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
+            spec.replicate(now.replicas.unwrap_or(1), Some(range));
+        }
         let forced = old_spec.task.as_ref().map_or(0, |task| task.force_update);
         let is_renewed = self.renewed.remove(&old.id);
         if let Some(task) = &mut spec.task

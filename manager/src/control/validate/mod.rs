@@ -8,19 +8,22 @@
 mod container;
 mod file;
 mod host;
+mod load;
 mod network;
 mod service;
 mod text;
 
 pub use file::file;
-pub use network::{MTU_OPTION, network_spec};
+pub use network::{network_spec, pools, rule};
 pub use service::{attachment, service_spec, without_effect};
 
 use std::time::Duration;
 
 use super::privileges::NAMES as PRIVILEGES;
 use swarm_proto::defaults::{HEARTBEAT_MIN, NODE_CERT_LIFE_MIN};
-use swarm_proto::v1::{ClusterSpec, NodeAvailability, NodeRole, NodeSpec};
+use swarm_proto::v1::{
+    BackupSchedule, ClusterSpec, NodeAvailability, NodeRole, NodeSpec, PersonRole, Rights,
+};
 
 /// A request that is refused, in one sentence for a person.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -106,6 +109,47 @@ pub fn node_spec(spec: &NodeSpec) -> Result<(), Invalid> {
     NodeAvailability::try_from(spec.availability)
         .map_err(|_| Invalid::argument(format!("unknown availability {}", spec.availability)))?;
     Ok(())
+}
+
+/// What a person may do.
+///
+/// # Errors
+/// The role is unknown, or the limits are of no use.
+pub fn rights(rights: &Rights) -> Result<(), Invalid> {
+    /// Every node is told of the rights of all.
+    const BYTES_MAX: usize = 512;
+    match PersonRole::try_from(rights.role) {
+        Err(_) => Err(Invalid::argument(format!("unknown role {}", rights.role))),
+        Ok(PersonRole::Admin) if rights.are_limited() => Err(Invalid::argument(
+            "an admin could lift any limit: give the role deploy or read",
+        )),
+        Ok(_) if prost::Message::encoded_len(rights) > BYTES_MAX => Err(Invalid::argument(
+            format!("the limits have more than {BYTES_MAX} bytes"),
+        )),
+        Ok(_) => text::labels("limit", &rights.labels),
+    }
+}
+
+/// When and where backups are written.
+///
+/// # Errors
+/// A value is out of its range.
+pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
+    text::line("directory", &schedule.dir)?;
+    let every = duration("time between backups", schedule.every.as_ref())?;
+    if !schedule.dir.starts_with('/') {
+        Err(Invalid::argument(
+            "the directory for backups must be an absolute path",
+        ))
+    } else if every.is_none_or(|every| every.as_secs() == 0) {
+        Err(Invalid::argument(
+            "the time between backups must be at least 1s",
+        ))
+    } else if schedule.keep == 0 {
+        Err(Invalid::argument("at least one backup must be kept"))
+    } else {
+        Ok(())
+    }
 }
 
 /// The cluster's settings.

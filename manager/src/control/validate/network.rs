@@ -1,26 +1,26 @@
 //! What a user may ask of a network.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net};
-use swarm_proto::defaults::GATEWAY_BRIDGE;
+use ipnet::IpNet;
+use swarm_proto::defaults::{GATEWAY_BRIDGE, SUBNETS_MAX};
+use swarm_proto::network::{Driver, IPV6_MTU_MIN, is_ipv6, option};
+use swarm_proto::policy::Rule;
 use swarm_proto::v1::{IpamPool, NetworkSpec};
 
 use super::{Invalid, bounded, text};
 
-/// Sets the MTU of a network's endpoints.
-pub const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-
-const DRIVER: &str = "overlay";
-/// Most subnets of one network.
-const SUBNETS_MAX: usize = 64;
+/// Most rules of one network.
+const RULES_MAX: usize = 1024;
+/// Characters of the name of a link.
+const LINK_MAX: usize = 15;
 /// Least MTU that IPv4 allows.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65535;
 /// The largest subnet.
 const PREFIX_MIN: u8 = 8;
-/// The smallest subnet: gateway, a virtual address, and some tasks.
-const PREFIX_MAX: u8 = 29;
+/// Bits of the smallest subnet: gateway, a virtual address, and some tasks.
+const HOST_BITS_MIN: u8 = 3;
 /// Names of networks that every node has by itself.
 const PREDEFINED: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", GATEWAY_BRIDGE];
 
@@ -44,13 +44,20 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
         )));
     }
     text::labels("label", &annotations.labels)?;
-    if !spec.driver.is_empty() && spec.driver != DRIVER {
+    if Driver::named(&spec.driver).is_none() {
         return Err(Invalid::unsupported(format!(
-            "network driver {} is not available: only overlay is",
+            "network driver {} is not available: overlay, macvlan and bridge are",
             text::quoted(&spec.driver)
         )));
     }
     let mtu = driver_options(spec)?;
+    go_together(spec)?;
+    if let Some(policy) = &spec.policy {
+        text::count("rule", policy.allow.len(), RULES_MAX)?;
+        for text in &policy.allow {
+            rule(text)?;
+        }
+    }
     if let Some(ipam) = &spec.ipam {
         if !ipam.driver.is_empty() && ipam.driver != "default" {
             return Err(Invalid::unsupported(format!(
@@ -58,46 +65,104 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
                 text::quoted(&ipam.driver)
             )));
         }
-        pools(&ipam.configs)?;
+        pools(spec, &ipam.configs)?;
     }
     Ok(mtu)
 }
 
+/// Reads a rule of a network's policy.
+///
+/// # Errors
+/// It says how rules are written.
+pub fn rule(text: &str) -> Result<Rule, Invalid> {
+    text.parse()
+        .map_err(|why| Invalid::argument(format!("invalid rule {}: {why}", text::quoted(text))))
+}
+
+fn go_together(spec: &NetworkSpec) -> Result<(), Invalid> {
+    let pools = spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs);
+    let has = |ipv6| pools.iter().any(|pool| is_ipv6(&pool.subnet) == ipv6);
+    let is_macvlan = spec.kind() == Driver::Macvlan;
+    let refusals = [
+        (spec.no_ipv4 && !spec.ipv6, "IPv4 or IPv6 must be enabled"),
+        (
+            spec.ingress && (spec.kind() != Driver::Overlay || spec.no_ipv4 || has(true)),
+            "the ingress network is an overlay with IPv4; with --ipv6 it needs no IPv6 subnet",
+        ),
+        (
+            spec.policy.is_some() && (spec.ingress || is_macvlan),
+            "strangers reach an ingress or macvlan network: it can have no rules of who talks to whom",
+        ),
+        (
+            spec.is_routed() && !has(true),
+            "a routed network needs --ipv6 and a --subnet that your router knows",
+        ),
+        (
+            is_macvlan && !has(spec.no_ipv4),
+            "a macvlan network needs the --subnet of its link; --ip-range says which part is for containers",
+        ),
+    ];
+    match refusals.into_iter().find(|(applies, _)| *applies) {
+        Some((_, why)) => Err(Invalid::argument(why)),
+        None => Ok(()),
+    }
+}
+
 fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
+    let known: &[&str] = match spec.kind() {
+        Driver::Overlay => &[option::MTU, option::ENCRYPTED, option::GATEWAY_MODE],
+        Driver::Bridge => &[option::MTU, option::GATEWAY_MODE],
+        Driver::Macvlan => &[option::MTU, option::PARENT, option::MACVLAN_MODE],
+    };
     let mut mtu = 0;
     for (option, value) in &spec.driver_opts {
-        match option.as_str() {
-            MTU_OPTION => {
-                mtu = value
-                    .parse()
-                    .ok()
-                    .filter(|mtu| (MTU_MIN..=MTU_MAX).contains(mtu))
-                    .ok_or_else(|| {
-                        Invalid::argument(format!(
-                            "invalid value {} of option {MTU_OPTION}: expected {MTU_MIN} to {MTU_MAX}",
-                            text::quoted(value)
-                        ))
-                    })?;
-            }
-            "encrypted" => {
-                return Err(Invalid::unsupported(
-                    "option encrypted is not available yet: traffic between nodes is not encrypted",
-                ));
-            }
-            _ => {
+        let one_of = |words: &[&str]| words.contains(&value.as_str());
+        let least = if spec.ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
+        let (good, expected) = match option.as_str() {
+            name if !known.contains(&name) => {
+                let (option, known) = (text::quoted(option), known.join(", "));
                 return Err(Invalid::argument(format!(
-                    "unknown driver option {}: only {MTU_OPTION} is known",
-                    text::quoted(option)
+                    "unknown driver option {option}: known are {known}"
                 )));
             }
+            option::MTU => {
+                mtu = value.parse().unwrap_or(0);
+                (
+                    (least..=MTU_MAX).contains(&mtu),
+                    format!("{least} to {MTU_MAX}"),
+                )
+            }
+            option::ENCRYPTED => (
+                one_of(&["", "true", "True", "yes", "1", "false", "0"]),
+                "true or false".to_owned(),
+            ),
+            option::GATEWAY_MODE => (one_of(&["nat", "routed"]), "nat or routed".to_owned()),
+            option::MACVLAN_MODE => (one_of(&["bridge"]), "bridge".to_owned()),
+            _ => {
+                let plain = value.bytes().all(|byte| byte.is_ascii_graphic());
+                (
+                    plain && (1..=LINK_MAX).contains(&value.len()),
+                    "the name of a link".to_owned(),
+                )
+            }
+        };
+        if !good {
+            let value = text::quoted(value);
+            return Err(Invalid::argument(format!(
+                "invalid value {value} of option {option}: expected {expected}"
+            )));
         }
     }
     Ok(mtu)
 }
 
-fn pools(configs: &[IpamPool]) -> Result<(), Invalid> {
+/// Checks subnets that a network of this spec is to have.
+///
+/// # Errors
+/// The first that is not accepted.
+pub fn pools(spec: &NetworkSpec, configs: &[IpamPool]) -> Result<(), Invalid> {
     text::count("subnet", configs.len(), SUBNETS_MAX)?;
-    let mut subnets: Vec<Ipv4Net> = Vec::with_capacity(configs.len());
+    let mut subnets: Vec<IpNet> = Vec::with_capacity(configs.len());
     for config in configs {
         if config.subnet.is_empty() {
             return Err(Invalid::argument(match config.gateway.as_str() {
@@ -106,7 +171,8 @@ fn pools(configs: &[IpamPool]) -> Result<(), Invalid> {
             }));
         }
         let subnet = cidr("subnet", &config.subnet)?;
-        usable(&subnet)?;
+        usable(spec, &subnet)?;
+        text::labels("aux-address", &config.auxiliary_addresses)?;
         if subnets
             .iter()
             .any(|other| other.contains(&subnet) || subnet.contains(other))
@@ -131,18 +197,12 @@ fn pools(configs: &[IpamPool]) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn gateway(subnet: &Ipv4Net, text: &str) -> Result<(), Invalid> {
-    let addr: Ipv4Addr = text.parse().map_err(|_| {
-        if text.contains(':') && text.parse::<std::net::Ipv6Addr>().is_ok() {
-            Invalid::unsupported(format!(
-                "invalid gateway {text}: IPv6 is not available yet in overlay networks"
-            ))
-        } else {
-            Invalid::argument(format!(
-                "invalid gateway {}: not an IP address",
-                text::quoted(text)
-            ))
-        }
+fn gateway(subnet: &IpNet, text: &str) -> Result<(), Invalid> {
+    let addr: IpAddr = text.parse().map_err(|_| {
+        Invalid::argument(format!(
+            "invalid gateway {}: not an IP address",
+            text::quoted(text)
+        ))
     })?;
     if !subnet.contains(&addr) {
         return Err(Invalid::argument(format!(
@@ -157,8 +217,8 @@ fn gateway(subnet: &Ipv4Net, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// A block of IPv4 addresses without host bits.
-fn cidr(what: &str, text: &str) -> Result<Ipv4Net, Invalid> {
+/// A block of addresses without host bits.
+fn cidr(what: &str, text: &str) -> Result<IpNet, Invalid> {
     let parsed: IpNet = text.parse().map_err(|_| {
         Invalid::argument(format!(
             "invalid {what} {}: invalid CIDR block notation",
@@ -171,31 +231,28 @@ fn cidr(what: &str, text: &str) -> Result<Ipv4Net, Invalid> {
             parsed.trunc()
         )));
     }
-    match parsed {
-        IpNet::V4(net) => Ok(net),
-        IpNet::V6(net) => Err(Invalid::unsupported(format!(
-            "invalid {what} {net}: IPv6 is not available yet in overlay networks"
-        ))),
-    }
+    Ok(parsed)
 }
 
-fn usable(subnet: &Ipv4Net) -> Result<(), Invalid> {
-    if !(PREFIX_MIN..=PREFIX_MAX).contains(&subnet.prefix_len()) {
-        return Err(Invalid::argument(format!(
-            "invalid subnet {subnet}: its size must be between /{PREFIX_MIN} and /{PREFIX_MAX}"
-        )));
-    }
-    let addr = subnet.network();
-    if addr.is_loopback()
-        || addr.is_link_local()
-        || addr.octets()[0] == 0
-        || addr.octets()[0] >= 224
-    {
-        return Err(Invalid::argument(format!(
-            "invalid subnet {subnet}: these addresses are reserved"
-        )));
-    }
-    Ok(())
+fn usable(spec: &NetworkSpec, subnet: &IpNet) -> Result<(), Invalid> {
+    let smallest = subnet.max_prefix_len() - HOST_BITS_MIN;
+    let is_reserved = match subnet.network() {
+        IpAddr::V4(addr) => {
+            addr.is_loopback() || addr.is_link_local() || matches!(addr.octets()[0], 0 | 224..)
+        }
+        // Neither global (2000::/3) nor unique local.
+        IpAddr::V6(addr) => addr.octets()[0] >> 5 != 1 && !addr.is_unique_local(),
+    };
+    let why = match subnet {
+        _ if !(PREFIX_MIN..=smallest).contains(&subnet.prefix_len()) => {
+            &format!("its size must be between /{PREFIX_MIN} and /{smallest}")
+        }
+        _ if is_reserved => "these addresses are reserved",
+        IpNet::V6(_) if !spec.ipv6 => "it needs a network that is made with --ipv6",
+        IpNet::V4(_) if spec.no_ipv4 => "the network has no IPv4",
+        _ => return Ok(()),
+    };
+    Err(Invalid::argument(format!("invalid subnet {subnet}: {why}")))
 }
 
 /// As given when that is plain, else quoted.
@@ -254,7 +311,7 @@ mod tests {
             pool("10.50.1.0/24", "10.50.1.128/25", "10.50.1.254"),
             pool("10.50.2.0/24", "", ""),
         ];
-        assert_eq!(network_spec(&spec(two, &[(MTU_OPTION, "1400")])), Ok(1400));
+        assert_eq!(network_spec(&spec(two, &[(option::MTU, "1400")])), Ok(1400));
         assert_eq!(network_spec(&spec(Vec::new(), &[])), Ok(0));
     }
 
@@ -292,34 +349,38 @@ mod tests {
         }
         assert!(refused(vec![pool("10.0.0.0/30", "", "")]).contains("/29"));
         assert!(refused(vec![pool("10.50.1.0/24", "", "10.50.1.0")]).contains("first or last"));
-        assert!(refused(vec![pool("fd00::/64", "", "")]).contains("IPv6 is not available yet"));
+        assert!(refused(vec![pool("fd00::/64", "", "")]).contains("--ipv6"));
     }
 
     #[test]
     fn options_are_known_or_refused() {
         for bad in ["67", "65536", "-1", "x", ""] {
-            let error = network_spec(&spec(Vec::new(), &[(MTU_OPTION, bad)])).unwrap_err();
+            let error = network_spec(&spec(Vec::new(), &[(option::MTU, bad)])).unwrap_err();
             assert!(error.to_string().contains("68 to 65535"), "{bad}");
         }
-        assert!(matches!(
-            network_spec(&spec(Vec::new(), &[("encrypted", "")])),
-            Err(Invalid::Unsupported(_))
-        ));
+        assert!(network_spec(&spec(Vec::new(), &[("encrypted", "")])).is_ok());
+        for bad in [
+            ("encrypted", "perhaps"),
+            (option::PARENT, "eth0"),
+            (option::GATEWAY_MODE, "routed"),
+        ] {
+            assert!(network_spec(&spec(Vec::new(), &[bad])).is_err(), "{bad:?}");
+        }
         assert!(
             network_spec(&spec(Vec::new(), &[("colour", "red")]))
                 .unwrap_err()
                 .to_string()
                 .contains("unknown driver option \"colour\"")
         );
-        let bridge = NetworkSpec {
-            driver: "bridge".to_owned(),
+        let other = NetworkSpec {
+            driver: "weave".to_owned(),
             ..spec(Vec::new(), &[])
         };
         assert!(
-            network_spec(&bridge)
+            network_spec(&other)
                 .unwrap_err()
                 .to_string()
-                .contains("only overlay")
+                .contains("overlay, macvlan and bridge")
         );
     }
 

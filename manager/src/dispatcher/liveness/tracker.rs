@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use swarm_proto::NodeId;
-use swarm_proto::defaults::SESSION_BACKOFF_MAX;
+use swarm_proto::defaults::{AWAITED, SESSION_BACKOFF_MAX};
 use swarm_proto::v1::{Node, NodeObservation, NodeState, NodeStatus};
 use swarm_store::State;
 
 use super::standing::DOUBTFUL_AFTER;
 use super::time::{elsewhere, grace, heartbeat_period};
+use crate::timing::AWAITED_MAX;
 
 /// So many of the nodes that fall silent together are Down at once. More are rather a cluster that hears nobody, and
 /// moving all their tasks would keep it from hearing them.
@@ -168,8 +169,12 @@ impl Tracker {
         let mut falling_silent = Vec::new();
         for node in state.nodes() {
             if !self.nodes.contains_key(node.id.as_str()) {
+                let awaited = node
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.message == AWAITED);
                 let unheard = NodeHeard {
-                    at: now + extra,
+                    at: now + if awaited { AWAITED_MAX } else { extra },
                     by: None,
                     seen: Seen::NotYet,
                     revision: 0,

@@ -1,12 +1,15 @@
 //! Subnets and VNIs of networks, addresses on them, and who waits for one.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net};
-use swarm_proto::defaults::{ADDRESS_POOL, SUBNET_PREFIX, VNI_MAX, VNI_MIN};
+use swarm_proto::defaults::{ADDRESS_POOL, SUBNET_PREFIX, SUBNETS_MAX, VNI_MAX, VNI_MIN};
+use swarm_proto::id::docker_id;
+use swarm_proto::network::{is_ipv6, without_prefix};
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{Cluster, IpamPool, Network, Node, Rejection, SubnetState};
+use swarm_proto::v1::{Cluster, IpamPool, Network, NetworkSpec, Node, Rejection, SubnetState};
 use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
 
 use super::ranges::FreeRanges;
@@ -43,6 +46,8 @@ pub(crate) struct Ipam {
     /// Destinations of the nodes' routes, by first address and prefix length → who has it.
     routes: OrdMap<(IpAddr, u8), OrdSet<NodeId>>,
     vnis: FreeRanges,
+    /// Addresses of slots, and how many hold each: the service, and those of its tasks that have not ended.
+    fixed: OrdMap<(NetworkId, IpAddr), (Slot, u32)>,
     /// Who waits for an address of which network, in the order of their turns.
     waiting: OrdMap<NetworkId, OrdMap<u64, Waiter>>,
     turns: OrdMap<Waiter, (NetworkId, u64)>,
@@ -57,7 +62,14 @@ struct Pool {
     free: FreeRanges,
     /// Where the next search starts.
     next: u128,
+    /// Addresses are chosen from these. A slot may ask for others of the subnet.
+    range: RangeInclusive<u128>,
+    /// For nobody: the first and the last, the gateway, auxiliary addresses.
+    reserved: OrdSet<u128>,
 }
+
+/// A service and the number of one of its replicas.
+pub(crate) type Slot<Id = ServiceId> = (Id, u64);
 
 /// Somebody for whom there was no address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,6 +89,7 @@ impl Default for Ipam {
             subnets: OrdMap::new(),
             routes: OrdMap::new(),
             vnis: FreeRanges::new(VNI_MIN.into(), VNI_MAX.into()),
+            fixed: OrdMap::new(),
             waiting: OrdMap::new(),
             turns: OrdMap::new(),
             next_turn: 0,
@@ -104,34 +117,60 @@ impl Ipam {
             return Err(refuse(Code::Invalid, message));
         }
         let mut wanted = ipam.configs;
-        if wanted.is_empty() {
-            wanted.push(IpamPool::default());
+        let has =
+            |wanted: &[IpamPool], ipv6| wanted.iter().any(|pool| is_ipv6(&pool.subnet) == ipv6);
+        if !network.is(|spec| spec.no_ipv4) && !has(&wanted, false) {
+            wanted.insert(0, IpamPool::default());
         }
-        let ingress = network.spec.as_ref().is_some_and(|spec| spec.ingress);
-        let id = NetworkId::from(&network.id);
-        network.subnets.clear();
-        let mut pools = Vec::with_capacity(wanted.len());
-        for config in wanted {
-            let subnet = match config.subnet.is_empty() {
-                true if ingress => match self.choose_large_subnet(cluster)? {
-                    Some(subnet) => subnet,
-                    None => self.choose_subnet(&config, cluster)?,
-                },
-                true => self.choose_subnet(&config, cluster)?,
-                false => self.check_subnet(&config.subnet, &id, names)?,
-            };
-            let (pool, ip_pool) = Pool::new(subnet, &config)?;
-            let vni = self.vnis.take_from(VNI_MIN.into());
-            let vni = vni.and_then(|vni| u32::try_from(vni).ok());
-            let vni = vni.ok_or_else(|| refuse(Code::PoolExhausted, "no VNI is left"))?;
-            self.note_subnet(subnet, &id);
-            pools.push(pool);
-            network.subnets.push(SubnetState {
-                pool: Some(ip_pool),
-                vni,
+        // On the ingress network IPv6 addresses follow from those of IPv4.
+        if network.is(|spec| spec.ipv6 && !spec.ingress) && !has(&wanted, true) {
+            wanted.push(IpamPool {
+                subnet: unique_local(&network.id),
+                ..IpamPool::default()
             });
         }
-        self.pools.insert(id, pools);
+        network.subnets.clear();
+        wanted
+            .iter()
+            .try_for_each(|config| self.add_subnet(network, config, cluster, names))
+    }
+
+    /// Chooses or checks one more subnet of a network and gives it a VNI. Changes nothing if it refuses.
+    pub(crate) fn add_subnet(
+        &mut self,
+        network: &mut Network,
+        config: &IpamPool,
+        cluster: Option<&Cluster>,
+        names: &Names<'_>,
+    ) -> Result<(), Rejection> {
+        let id = NetworkId::from(&network.id);
+        let spec = network.spec.clone().unwrap_or_default();
+        if network.subnets.len() >= SUBNETS_MAX {
+            return Err(refuse(
+                Code::Invalid,
+                format!("a network has at most {SUBNETS_MAX} subnets"),
+            ));
+        }
+        let usual = subnet_prefix(cluster);
+        let subnet = match config.subnet.is_empty() {
+            true if spec.ingress => match self.choose_large_subnet(cluster)? {
+                Some(subnet) => subnet,
+                None => self.choose_subnet(config, cluster, usual)?,
+            },
+            true => (self.choose_subnet(config, cluster, doubling(network, usual)))
+                .or_else(|_| self.choose_subnet(config, cluster, usual))?,
+            false => self.check_subnet(&config.subnet, &id, &spec, names)?,
+        };
+        let (pool, ip_pool) = Pool::new(subnet, config)?;
+        let vni = self.vnis.take_from(VNI_MIN.into());
+        let vni = vni.and_then(|vni| u32::try_from(vni).ok());
+        let vni = vni.ok_or_else(|| refuse(Code::PoolExhausted, "no VNI is left"))?;
+        self.note_subnet(subnet, &id);
+        self.pools.entry(id).or_default().push(pool);
+        network.subnets.push(SubnetState {
+            pool: Some(ip_pool),
+            vni,
+        });
         Ok(())
     }
 
@@ -157,10 +196,41 @@ impl Ipam {
         Ok(())
     }
 
-    /// How many addresses of a network nobody has.
-    pub(crate) fn free_addresses(&self, network: &str) -> u128 {
+    /// For each family of a network, IPv4 first: whether it is IPv6.
+    pub(crate) fn families(&self, network: &str) -> &'static [bool] {
+        let has = |ipv6| self.pools_of(network, ipv6).next().is_some();
+        match (has(false), has(true)) {
+            (true, true) => &[false, true],
+            (false, true) => &[true],
+            (_, false) => &[false],
+        }
+    }
+
+    fn pools_of(&self, network: &str, ipv6: bool) -> impl Iterator<Item = &Pool> {
         let pools = self.pools.get(network).into_iter().flatten();
-        pools.fold(0, |sum, pool| sum.saturating_add(pool.free.count()))
+        pools.filter(move |pool| pool.subnet.addr().is_ipv6() == ipv6)
+    }
+
+    /// Addresses of a network that somebody has, and all that it gives out: of the family with fewer left.
+    pub(crate) fn usage(&self, network: &str) -> (u128, u128) {
+        let families = self
+            .families(network)
+            .iter()
+            .map(|ipv6| self.usage_of(network, *ipv6));
+        families
+            .min_by_key(|(used, all)| all - used)
+            .unwrap_or_default()
+    }
+
+    /// The same of one family.
+    pub(crate) fn usage_of(&self, network: &str, ipv6: bool) -> (u128, u128) {
+        self.pools_of(network, ipv6)
+            .fold((0, 0), |(used, all), pool| {
+                (
+                    used + pool.size().saturating_sub(pool.free.count()),
+                    all + pool.size(),
+                )
+            })
     }
 
     fn note_subnet(&mut self, subnet: IpNet, id: &NetworkId) {
@@ -187,13 +257,13 @@ impl Ipam {
         &self,
         config: &IpamPool,
         cluster: Option<&Cluster>,
+        prefix: u8,
     ) -> Result<IpNet, Rejection> {
         if !config.gateway.is_empty() || !config.ip_range.is_empty() {
             let message = "a gateway or an IP range needs a subnet";
             return Err(refuse(Code::Invalid, message));
         }
         let pools = address_pools(cluster)?;
-        let prefix = subnet_prefix(cluster);
         for pool in &pools {
             let size = 1 << (pool.max_prefix_len() - prefix);
             let end = number(pool.broadcast());
@@ -255,9 +325,16 @@ impl Ipam {
         &self,
         text: &str,
         id: &NetworkId,
+        spec: &NetworkSpec,
         names: &Names<'_>,
     ) -> Result<IpNet, Rejection> {
         let subnet = parse_subnet(text)?;
+        if subnet.addr().is_ipv6() && !spec.ipv6 {
+            return Err(refuse(
+                Code::Invalid,
+                format!("invalid subnet {subnet}: the network has no IPv6"),
+            ));
+        }
         if let Some((first, last, owner)) = self.first_overlap(subnet) {
             let size = number(last) - number(first) + 1;
             let prefix = subnet.max_prefix_len() - size.trailing_zeros() as u8;
@@ -271,7 +348,7 @@ impl Ipam {
             };
             return Err(refuse(Code::SubnetOverlap, message));
         }
-        if let Some((route, nodes)) = self.route_overlap(subnet) {
+        if let Some((route, nodes)) = self.route_overlap(subnet).filter(|_| !spec.shares(subnet)) {
             let node = nodes
                 .get_min()
                 .map(|node| (names.node)(node))
@@ -289,7 +366,8 @@ impl Ipam {
         (*last >= subnet.network()).then_some((first, *last, owner))
     }
 
-    fn route_overlap(&self, subnet: IpNet) -> Option<(IpNet, &OrdSet<NodeId>)> {
+    /// A route that overlaps the subnet, and the nodes that have it.
+    pub(crate) fn route_overlap(&self, subnet: IpNet) -> Option<(IpNet, &OrdSet<NodeId>)> {
         // Those that hold the first address...
         for prefix in 1..=subnet.max_prefix_len() {
             let route = IpNet::new_assert(subnet.network(), prefix).trunc();
@@ -301,6 +379,25 @@ impl Ipam {
         let (&(first, prefix), nodes) = self.routes.get_next(&(subnet.network(), 0))?;
         (first <= subnet.broadcast()).then(|| (IpNet::new_assert(first, prefix), nodes))
     }
+}
+
+/// Prefix length of a subnet that makes the network twice as large; at most a /16, at least the `usual` one.
+fn doubling(network: &Network, usual: u8) -> u8 {
+    let subnets = network.cidrs().filter(|subnet| subnet.addr().is_ipv4());
+    let size: u64 = subnets.map(|subnet| 1 << (32 - subnet.prefix_len())).sum();
+    let bits = size.checked_ilog2().unwrap_or(0).min(16) as u8;
+    (32 - bits).min(usual)
+}
+
+/// A /64 of unique local addresses (RFC 4193). Its random bits come from the network's ID.
+fn unique_local(network: &str) -> String {
+    let digits = docker_id(network);
+    format!(
+        "fd{}:{}:{}::/64",
+        &digits[..2],
+        &digits[2..6],
+        &digits[6..10]
+    )
 }
 
 fn overlap(one: IpNet, other: IpNet) -> bool {
@@ -321,7 +418,7 @@ pub(crate) fn address_pools(cluster: Option<&Cluster>) -> Result<Vec<IpNet>, Rej
     let prefix = subnet_prefix(cluster);
     let pools = listed.iter().map(|text| {
         let pool = parse_subnet(text)?;
-        match pool.prefix_len() <= prefix && prefix <= 29 {
+        match pool.addr().is_ipv4() && pool.prefix_len() <= prefix && prefix <= 29 {
             true => Ok(pool),
             false => {
                 let message = format!("no /{prefix} subnet can be cut from address pool {pool}");
@@ -339,11 +436,9 @@ fn subnet_prefix(cluster: Option<&Cluster>) -> u8 {
     }
 }
 
-/// Networks are IPv4 so far: what follows takes either family.
 fn parse_subnet(text: &str) -> Result<IpNet, Rejection> {
     let invalid = |why: &str| refuse(Code::Invalid, format!("invalid subnet {text}: {why}"));
     match text.parse::<IpNet>() {
-        Ok(IpNet::V6(_)) => Err(invalid("only IPv4 is supported")),
         Ok(net) if net.trunc() != net => Err(invalid(&format!("it should be {}", net.trunc()))),
         Ok(net) if net.prefix_len() == 0 => Err(invalid("it is the whole Internet")),
         Ok(net) => Ok(net),
@@ -388,20 +483,40 @@ impl Pool {
             from = from.max(number(range.network()));
             to = to.min(number(range.broadcast()));
         }
+        let mut reserved =
+            OrdSet::from_iter([subnet.network(), subnet.broadcast(), gateway].map(number));
+        for (name, text) in &config.auxiliary_addresses {
+            match text.parse::<IpAddr>() {
+                Ok(address) if subnet.contains(&address) => reserved.insert(number(address)),
+                _ => return invalid(format!("no matching subnet for aux-address {name}={text}")),
+            };
+        }
         let mut free = FreeRanges::new(from, to);
-        free.take(number(gateway));
+        for number in &reserved {
+            free.take(*number);
+        }
         let pool = Self {
             subnet,
             free,
             next: from,
+            range: from..=to,
+            reserved,
         };
         let config = IpamPool {
             subnet: subnet.to_string(),
-            ip_range: config.ip_range.clone(),
             gateway: gateway.to_string(),
-            ..IpamPool::default()
+            ..config.clone()
         };
         Ok((pool, config))
+    }
+
+    /// How many addresses it gives out.
+    fn size(&self) -> u128 {
+        let reserved = self
+            .reserved
+            .iter()
+            .filter(|number| self.range.contains(number));
+        (self.range.end() + 1).saturating_sub(self.range.start() + reserved.count() as u128)
     }
 }
 
@@ -455,11 +570,18 @@ fn route_key(text: &str) -> Option<(IpAddr, u8)> {
 impl Ipam {
     /// An address of the network, with prefix length: from its first subnet
     /// with room. One who has waited (`late`) goes before those who come now.
-    pub(crate) fn take_address(&mut self, network: &str, late: bool) -> Result<String, Exhausted> {
+    pub(crate) fn take_address(
+        &mut self,
+        network: &str,
+        ipv6: bool,
+        late: bool,
+    ) -> Result<String, Exhausted> {
         let queue = !late && self.waiting.contains_key(network);
         let pools = self.pools.get_mut(network).filter(|_| !queue);
         for pool in pools.into_iter().flatten() {
-            if let Some(taken) = pool.free.take_from(pool.next) {
+            if pool.subnet.addr().is_ipv6() == ipv6
+                && let Some(taken) = pool.free.take_from(pool.next)
+            {
                 pool.next = taken.saturating_add(1);
                 let taken = address(pool.subnet, taken);
                 return Ok(format!("{taken}/{}", pool.subnet.prefix_len()));
@@ -496,8 +618,42 @@ impl Ipam {
         self.with_pool(network, address, |pool, number| pool.free.take(number))
     }
 
+    /// One more holds the address of a slot. Returns it with its prefix length; `None` if it is somebody else's, or
+    /// not of this network.
+    pub(crate) fn hold(
+        &mut self,
+        network: &str,
+        address: &str,
+        (service, slot): Slot<&str>,
+    ) -> Option<String> {
+        let address: IpAddr = without_prefix(address).parse().ok()?;
+        let mut pools = self.pools.get_mut(network)?.iter_mut();
+        let pool = pools.find(|pool| pool.subnet.contains(&address))?;
+        let (key, slot) = ((network.into(), address), (service.into(), slot));
+        let number = number(address);
+        let holders = match self.fixed.get(&key) {
+            Some((owner, holders)) => (*owner == slot).then_some(*holders)?,
+            None if pool.range.contains(&number) => pool.free.take(number).then_some(0)?,
+            None => (!pool.reserved.contains(&number)).then_some(0)?,
+        };
+        self.fixed.insert(key, (slot, holders + 1));
+        Some(format!("{address}/{}", pool.subnet.prefix_len()))
+    }
+
+    /// The address of a slot is free again when its last holder gives it back.
     pub(crate) fn give_address(&mut self, network: &str, address: &str) {
-        self.with_pool(network, address, |pool, number| pool.free.give(number));
+        let Ok(parsed) = without_prefix(address).parse() else {
+            return;
+        };
+        let key = (network.into(), parsed);
+        if let Some((_, holders @ 2..)) = self.fixed.get_mut(&key) {
+            *holders -= 1;
+            return;
+        }
+        self.fixed.remove(&key);
+        self.with_pool(network, address, |pool, number| {
+            pool.range.contains(&number) && pool.free.give(number)
+        });
     }
 
     fn with_pool(
@@ -506,8 +662,7 @@ impl Ipam {
         address: &str,
         work: impl FnOnce(&mut Pool, u128) -> bool,
     ) -> bool {
-        let plain = address.split_once('/').map_or(address, |(plain, _)| plain);
-        let Ok(address) = plain.parse::<IpAddr>() else {
+        let Ok(address) = without_prefix(address).parse::<IpAddr>() else {
             return false;
         };
         let mut pools = self.pools.get_mut(network).into_iter().flatten();

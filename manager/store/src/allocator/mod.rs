@@ -8,4 +8,4 @@
 mod ipam;
 mod ranges;
 
-pub(crate) use ipam::{Exhausted, Ipam, Names, Waiter, address_pools};
+pub(crate) use ipam::{Exhausted, Ipam, Names, Slot, Waiter, address_pools};

@@ -2,17 +2,18 @@
 
 use prost_types::Timestamp;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
+use swarm_proto::level;
+use swarm_proto::network::{Driver, is_ipv6};
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
-    EndpointMode, NetworkAttachment, Reason, Rejection, Service, Task, TaskState, TaskStatus,
-    VirtualIp,
+    EndpointMode, NetworkAttachment, NetworkAttachmentConfig, Reason, Rejection, Service, Task,
+    TaskState, TaskStatus, VirtualIp,
 };
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 
 use super::Draft;
-use super::ports::place;
-use crate::allocator::{Exhausted, Waiter};
+use crate::allocator::{Exhausted, Slot, Waiter};
 use crate::kinds::ingress_of;
 use crate::rejection::refuse;
 
@@ -22,6 +23,60 @@ impl Draft {
         self.freed.insert(network.to_owned());
     }
 
+    /// A place on a network, without addresses yet.
+    pub(crate) fn attachment(&self, network: &str) -> NetworkAttachment {
+        NetworkAttachment {
+            network_id: network.to_owned(),
+            level: self
+                .state
+                .network(network)
+                .map_or(0, |network| level::to_join(network)),
+            ..NetworkAttachment::default()
+        }
+    }
+
+    /// An address of each family that the network has: the slot's own, the one that is asked for, or any.
+    fn take_addresses(
+        &mut self,
+        wanted: &NetworkAttachmentConfig,
+        slot: Slot<&str>,
+        late: bool,
+    ) -> Result<Vec<String>, Exhausted> {
+        let (ipam, network) = (&mut self.state.ipam, wanted.target.as_str());
+        let taken = ipam.families(network).iter().map(|&ipv6| {
+            let asked = if ipv6 {
+                &wanted.address6
+            } else {
+                &wanted.address
+            };
+            match wanted.slot_address(slot.1, ipv6) {
+                Some(own) => ipam
+                    .hold(network, own, slot)
+                    .ok_or_else(|| Exhausted(network.into())),
+                None if asked.is_empty() => ipam.take_address(network, ipv6, late),
+                None => ipam.take_exactly(network, asked),
+            }
+        });
+        taken.collect()
+    }
+
+    /// Makes a service hold the addresses of its slots, instead of those that it held before.
+    pub(crate) fn hold_slot_addresses(
+        &mut self,
+        old: Option<&Service>,
+        new: Option<&Service>,
+    ) -> Result<(), Rejection> {
+        for (network, address, _) in old.into_iter().flat_map(slot_addresses) {
+            self.give_back(network, address);
+        }
+        for (network, address, slot) in new.into_iter().flat_map(slot_addresses) {
+            if self.state.ipam.hold(network, address, slot).is_none() {
+                return Err(self.not_to_be_had(network, address));
+            }
+        }
+        Ok(())
+    }
+
     /// Gives the task an address on each of its networks and makes it PENDING,
     /// or changes nothing.
     pub(crate) fn allocate_task(&mut self, task: &mut Task, late: bool) -> Result<(), Exhausted> {
@@ -29,27 +84,18 @@ impl Draft {
         let wanted = task.spec.as_ref().map_or(&[][..], |spec| &spec.networks);
         let service = self.state.service(&task.service_id);
         let ingress = service.and_then(|service| ingress_of(service));
-        let networks = wanted.iter().map(|wanted| {
-            let attachment = NetworkAttachment {
-                network_id: wanted.target.clone(),
-                aliases: wanted.aliases.clone(),
-                ..NetworkAttachment::default()
-            };
-            (attachment, wanted.address.as_str())
+        let ingress = ingress.map(|network| NetworkAttachmentConfig {
+            target: network.to_owned(),
+            ..NetworkAttachmentConfig::default()
         });
-        let ingress = ingress.map(|network| (place(network, String::new()), ""));
-        let networks: Vec<_> = networks.chain(ingress).collect();
-        let before = (!networks.is_empty()).then(|| self.state.ipam.clone());
-        for (attachment, wanted) in networks {
-            let ipam = &mut self.state.ipam;
-            let taken = match wanted {
-                "" => ipam.take_address(&attachment.network_id, late),
-                wanted => ipam.take_exactly(&attachment.network_id, wanted),
-            };
-            match taken {
-                Ok(address) => attachments.push(NetworkAttachment {
-                    addresses: vec![address],
-                    ..attachment
+        let before = (!wanted.is_empty() || ingress.is_some()).then(|| self.state.ipam.clone());
+        for (at, network) in wanted.iter().chain(&ingress).enumerate() {
+            match self.take_addresses(network, (&task.service_id, task.slot), late) {
+                Ok(addresses) => attachments.push(NetworkAttachment {
+                    addresses,
+                    aliases: network.aliases.clone(),
+                    ingress: at == wanted.len(),
+                    ..self.attachment(&network.target)
                 }),
                 Err(exhausted) => {
                     if let Some(before) = before {
@@ -83,23 +129,33 @@ impl Draft {
     /// Refuses an address of choice that is not to be had: nobody waits for it.
     pub(crate) fn check_wanted_addresses(&self, task: &Task) -> Result<(), Rejection> {
         let networks = task.spec.iter().flat_map(|spec| &spec.networks);
-        for wanted in networks.filter(|network| !network.address.is_empty()) {
-            let network = self.state.network(&wanted.target);
-            let name = network.map_or(wanted.target.as_str(), |network| network.name());
-            let address = &wanted.address;
-            match self.state.ipam.is_free(&wanted.target, address) {
-                Some(true) => {}
-                Some(false) => {
-                    let message = format!("address {address} of network {name} is in use");
-                    return Err(refuse(Code::InUse, message));
-                }
-                None => {
-                    let message = format!("address {address} is in no subnet of network {name}");
-                    return Err(refuse(Code::Invalid, message));
+        for wanted in networks {
+            for address in [&wanted.address, &wanted.address6] {
+                if !address.is_empty()
+                    && self.state.ipam.is_free(&wanted.target, address) != Some(true)
+                {
+                    return Err(self.not_to_be_had(&wanted.target, address));
                 }
             }
         }
         Ok(())
+    }
+
+    fn not_to_be_had(&self, network: &str, address: &str) -> Rejection {
+        let name = self
+            .state
+            .network(network)
+            .map_or(network, |network| network.name());
+        match self.state.ipam.is_free(network, address) {
+            Some(_) => refuse(
+                Code::InUse,
+                format!("address {address} of network {name} is in use"),
+            ),
+            None => refuse(
+                Code::Invalid,
+                format!("address {address} is in no subnet of network {name}"),
+            ),
+        }
     }
 
     /// The task stays NEW and says why.
@@ -119,8 +175,16 @@ impl Draft {
     /// Makes the service's virtual addresses fit its networks: those it still
     /// needs stay as they are. What cannot be had now is waited for.
     pub(crate) fn allocate_vips(&mut self, service: &mut Service, late: bool) {
+        let is_overlay = |id: &&str| {
+            self.state
+                .network(id)
+                .is_none_or(|network| network.kind() == Driver::Overlay)
+        };
         let networks: Vec<String> = match uses_vips(service) {
-            true => networks_of_service(service).map(str::to_owned).collect(),
+            true => networks_of_service(service)
+                .filter(is_overlay)
+                .map(str::to_owned)
+                .collect(),
             false => Vec::new(),
         };
         let mut endpoint = service.endpoint.take().unwrap_or_default();
@@ -133,16 +197,20 @@ impl Draft {
         }
         let mut missing = None;
         for network in networks {
-            if let Some(vip) = kept.iter().find(|vip| vip.network_id == network) {
-                endpoint.virtual_ips.push(vip.clone());
-                continue;
-            }
-            match self.state.ipam.take_address(&network, late) {
-                Ok(addr) => endpoint.virtual_ips.push(VirtualIp {
-                    network_id: network,
-                    addr,
-                }),
-                Err(Exhausted(network)) => missing = missing.or(Some(network)),
+            for &ipv6 in self.state.ipam.families(&network) {
+                let is_it =
+                    |vip: &&VirtualIp| vip.network_id == network && is_ipv6(&vip.addr) == ipv6;
+                if let Some(vip) = kept.iter().find(is_it) {
+                    endpoint.virtual_ips.push(vip.clone());
+                    continue;
+                }
+                match self.state.ipam.take_address(&network, ipv6, late) {
+                    Ok(addr) => endpoint.virtual_ips.push(VirtualIp {
+                        network_id: network.clone(),
+                        addr,
+                    }),
+                    Err(Exhausted(network)) => missing = missing.or(Some(network)),
+                }
             }
         }
         service.endpoint = Some(endpoint);
@@ -248,6 +316,23 @@ pub(crate) fn networks_of_service(service: &Service) -> impl Iterator<Item = &st
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let networks = task.into_iter().flat_map(|task| task.networks.iter());
     networks.map(|network| network.target.as_str())
+}
+
+/// The addresses that a service's slots have for themselves: network, address, slot.
+pub(crate) fn slot_addresses(service: &Service) -> impl Iterator<Item = (&str, &str, Slot<&str>)> {
+    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+    task.into_iter()
+        .flat_map(|task| &task.networks)
+        .flat_map(move |network| {
+            let addresses = network.slot_addresses();
+            addresses.map(move |(slot, address)| {
+                (
+                    network.target.as_str(),
+                    address,
+                    (service.id.as_str(), slot),
+                )
+            })
+        })
 }
 
 fn uses_vips(service: &Service) -> bool {

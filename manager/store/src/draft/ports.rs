@@ -226,18 +226,12 @@ impl Draft {
 
     fn take_place(&mut self) -> Option<NetworkAttachment> {
         let network = self.state.ingress.clone()?;
-        let address = self.state.ipam.take_address(&network, false).ok()?;
-        Some(place(&network, address))
-    }
-}
-
-/// A place on the ingress network.
-pub(crate) fn place(network: &str, address: String) -> NetworkAttachment {
-    NetworkAttachment {
-        network_id: network.to_owned(),
-        addresses: vec![address],
-        ingress: true,
-        ..NetworkAttachment::default()
+        let address = self.state.ipam.take_address(&network, false, false).ok()?;
+        Some(NetworkAttachment {
+            addresses: vec![address],
+            ingress: true,
+            ..self.attachment(&network)
+        })
     }
 }
 

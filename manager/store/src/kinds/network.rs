@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use imbl::OrdSet;
+use ipnet::IpNet;
 use swarm_proto::NetworkId;
 use swarm_proto::names::task_short_name;
+use swarm_proto::network::option::MTU;
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{Network, Node, ObjectKind, Rejection, Task, TaskState};
+use swarm_proto::v1::{Cluster, Network, Node, ObjectKind, Rejection, Task, TaskState};
 
 use super::task::networks_of_task;
-use crate::allocator::{Names, Waiter};
+use crate::allocator::{Ipam, Names, Waiter};
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
 use crate::rejection::{not_found, refuse};
@@ -25,24 +27,7 @@ impl Kind for Network {
         }
         self.removing = false;
         self.mtu = mtu_of(&self)?;
-        let before = &draft.state;
-        let names = Names {
-            network: &|id| {
-                let network = before.network(id);
-                network.map_or_else(String::new, |network| network.name().into())
-            },
-            node: &|id| {
-                let node = before.node(id).and_then(|node| node.description.as_ref());
-                node.map_or_else(|| id.to_string(), |known| known.hostname.clone())
-            },
-        };
-        let mut ipam = before.ipam.clone();
-        ipam.add_network(
-            &mut self,
-            before.cluster().map(|cluster| &**cluster),
-            &names,
-        )?;
-        draft.state.ipam = ipam;
+        draft.with_subnets(|ipam, cluster, names| ipam.add_network(&mut self, cluster, names))?;
         self.meta = draft.created_meta();
         draft.put(self);
         Ok(())
@@ -55,13 +40,24 @@ impl Kind for Network {
         let fixed = |network: &Self| {
             let mut spec = network.spec.clone().unwrap_or_default();
             spec.annotations = None;
+            spec.policy = None;
             spec
         };
         if fixed(&old) != fixed(&self) {
-            let message = format!("of network {} only name and labels can be changed", old.id);
+            let message = format!(
+                "of network {} only name, labels and policy can be changed, and subnets added",
+                old.id
+            );
             return Err(refuse(Code::Invalid, message));
         }
-        self.subnets.clone_from(&old.subnets);
+        let wanted = std::mem::replace(&mut self.subnets, old.subnets.clone());
+        for added in wanted.into_iter().filter(|subnet| subnet.vni == 0) {
+            let pool = added.pool.unwrap_or_default();
+            draft.with_subnets(|ipam, cluster, names| {
+                ipam.add_subnet(&mut self, &pool, cluster, names)
+            })?;
+            draft.freed.insert(self.id.clone());
+        }
         self.mtu = old.mtu;
         self.removing = false;
         self.meta = draft.updated_meta(&old.meta);
@@ -159,10 +155,28 @@ impl State {
         after(&self.objects.networks, id)
     }
 
-    /// How many addresses of a network nobody has.
+    /// Addresses of a network that somebody has, and all that it gives out: of the family with fewer left.
     #[must_use]
-    pub fn free_addresses(&self, id: &str) -> u128 {
-        self.ipam.free_addresses(id)
+    pub fn address_usage(&self, id: &str) -> (u128, u128) {
+        self.ipam.usage(id)
+    }
+
+    /// The same of IPv4.
+    #[must_use]
+    pub fn ipv4_usage(&self, id: &str) -> (u128, u128) {
+        self.ipam.usage_of(id, false)
+    }
+
+    /// A subnet of the network that a node has got a route into since: the subnet, the route, and the node's ID.
+    #[must_use]
+    pub fn overlapping_route(&self, network: &Network) -> Option<(IpNet, IpNet, &str)> {
+        let mut own = network
+            .cidrs()
+            .filter(|subnet| !network.is(|spec| spec.shares(*subnet)));
+        own.find_map(|subnet| {
+            let (route, nodes) = self.ipam.route_overlap(subnet)?;
+            Some((subnet, route, nodes.get_min()?.as_str()))
+        })
     }
 
     /// The network with this full name.
@@ -182,6 +196,32 @@ impl State {
 }
 
 impl Draft {
+    /// Lets `choose` give out subnets. Nothing is changed if it refuses.
+    fn with_subnets(
+        &mut self,
+        choose: impl FnOnce(&mut Ipam, Option<&Cluster>, &Names<'_>) -> Result<(), Rejection>,
+    ) -> Result<(), Rejection> {
+        let before = &self.state;
+        let names = Names {
+            network: &|id| {
+                let network = before.network(id);
+                network.map_or_else(String::new, |network| network.name().into())
+            },
+            node: &|id| {
+                let node = before.node(id).and_then(|node| node.description.as_ref());
+                node.map_or_else(|| id.to_string(), |known| known.hostname.clone())
+            },
+        };
+        let mut ipam = before.ipam.clone();
+        choose(
+            &mut ipam,
+            before.cluster().map(|cluster| &**cluster),
+            &names,
+        )?;
+        self.state.ipam = ipam;
+        Ok(())
+    }
+
     pub(crate) fn check_network_exists(&self, id: &str) -> Result<(), Rejection> {
         match self.state.network(id) {
             Some(network) if !network.removing => Ok(()),
@@ -231,14 +271,13 @@ fn check_spec(new: &Network, draft: &Draft) -> Result<(), Rejection> {
 }
 
 fn mtu_of(network: &Network) -> Result<u32, Rejection> {
-    const OPTION: &str = "com.docker.network.driver.mtu";
     let options = network.spec.as_ref().map(|spec| &spec.driver_opts);
-    let Some(text) = options.and_then(|options| options.get(OPTION)) else {
+    let Some(text) = options.and_then(|options| options.get(MTU)) else {
         return Ok(0);
     };
     let mtu = text.parse().ok().filter(|mtu| (68..=65_535).contains(mtu));
     mtu.ok_or_else(|| {
-        let message = format!("invalid {OPTION} {text}: it should be 68 to 65535");
+        let message = format!("invalid {MTU} {text}: it should be 68 to 65535");
         refuse(Code::Invalid, message)
     })
 }

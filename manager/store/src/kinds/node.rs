@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use swarm_proto::NodeId;
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{Node, NodeObservation, NodeState, Rejection};
+use swarm_proto::v1::{Node, NodeObservation, NodeState, Rejection, UsageReport};
 
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
@@ -37,6 +37,7 @@ impl Kind for Node {
             false => draft.index(),
         };
         self.ingress.clone_from(&old.ingress);
+        self.usage.clone_from(&old.usage);
         self.meta = draft.updated_meta(&old.meta);
         draft.put(self);
         Ok(())
@@ -102,6 +103,13 @@ impl State {
 }
 
 impl Draft {
+    /// Measurements come all the time: they wake nobody, and make nobody's update of the node out of sequence.
+    pub(crate) fn note_usage(&mut self, report: &UsageReport) {
+        if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
+            Arc::make_mut(node).usage.clone_from(&report.usage);
+        }
+    }
+
     pub(crate) fn observe(&mut self, seen: &NodeObservation) -> Result<(), Rejection> {
         // A node that was removed meanwhile must not spoil the reports on others.
         let Some(old) = self.state.node(&seen.node_id).cloned() else {

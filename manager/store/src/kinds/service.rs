@@ -13,7 +13,7 @@ use swarm_proto::v1::{
 use swarm_proto::{ServiceId, Shared};
 
 use crate::allocator::Waiter;
-use crate::draft::addresses::networks_of_service;
+use crate::draft::addresses::{networks_of_service, slot_addresses};
 use crate::draft::{Draft, Kind};
 use crate::index::{forget, note};
 use crate::objects::after;
@@ -36,6 +36,7 @@ impl Kind for Service {
         begin_run(&mut self, None, true, draft.at());
         self.endpoint = Some(endpoint_of(&self));
         draft.publish(&mut self, None)?;
+        draft.hold_slot_addresses(None, Some(&self))?;
         draft.allocate_vips(&mut self, false);
         let id = self.id.clone();
         draft.put(self);
@@ -78,6 +79,7 @@ impl Kind for Service {
         self.endpoint = Some(endpoint);
         self.reason.clone_from(&old.reason);
         draft.publish(&mut self, Some(&old))?;
+        draft.hold_slot_addresses(Some(&old), Some(&self))?;
         draft.allocate_vips(&mut self, false);
         draft.put(self);
         draft.connect(&old.id, Some(&old));
@@ -89,6 +91,7 @@ impl Kind for Service {
         for vip in old.endpoint.iter().flat_map(|held| &held.virtual_ips) {
             draft.give_back(&vip.network_id, &vip.addr);
         }
+        draft.hold_slot_addresses(Some(&old), None)?;
         let waiter = Waiter::Service(ServiceId::from(id));
         draft.state.ipam.stop_waiting(&waiter);
         draft.forget::<Self>(id);
@@ -117,6 +120,9 @@ impl Kind for Service {
         let vips = (self.endpoint.iter()).flat_map(|endpoint| &endpoint.virtual_ips);
         for vip in vips.filter(|_| !Bug::RestoreForgets.is_back()) {
             state.restore_address("service", &self.id, &vip.network_id, &vip.addr)?;
+        }
+        for (network, address, slot) in slot_addresses(&self) {
+            state.restore_slot_address(network, address, slot)?;
         }
         state.index_service(&self);
         state.put_back(self)

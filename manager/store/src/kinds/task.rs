@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use swarm_proto::museum::Bug;
+use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
@@ -134,8 +135,19 @@ impl Kind for Task {
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         if holds_addresses(&self) {
             for attachment in &self.networks {
+                let network = &attachment.network_id;
+                let mut wanted = self.spec.iter().flat_map(|spec| &spec.networks);
+                let wanted = wanted.find(|wanted| wanted.target == *network);
                 for address in &attachment.addresses {
-                    state.restore_address("task", &self.id, &attachment.network_id, address)?;
+                    match wanted.and_then(|wanted| wanted.slot_address(self.slot, is_ipv6(address)))
+                    {
+                        Some(_) => state.restore_slot_address(
+                            network,
+                            address,
+                            (&self.service_id, self.slot),
+                        )?,
+                        None => state.restore_address("task", &self.id, network, address)?,
+                    }
                 }
             }
         }

@@ -83,6 +83,7 @@ impl Client {
             Shape::GlobalJob => Mode::GlobalJob(GlobalJob {}),
             Shape::Replicated => Mode::Replicated(ReplicatedMode {
                 replicas: Some(self.dice.between(0, replicas_max)),
+                autoscale: None,
             }),
             Shape::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
                 total_completions: Some(self.dice.between(1, 5)),

@@ -617,6 +617,7 @@ fn replicated(replicas: u64) -> ServiceMode {
     ServiceMode {
         mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
             replicas: Some(replicas),
+            autoscale: None,
         })),
     }
 }

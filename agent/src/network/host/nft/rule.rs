@@ -1,19 +1,20 @@
 //! One rule of nftables: what it asks of a packet, and what it does with it.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 
 use super::super::family::{Family, octets};
 use super::super::netlink::Request;
-use super::{LIST_ELEMENT, link_name};
+use super::{LIST_ELEMENT, UNNAMED_SET, link_name};
 
 /// First register of 16 bytes, and of the 4-byte ones inside it.
 const REG: u32 = 1;
-/// The second 4 bytes of `REG`,
+/// The second 4 bytes of `REG`.
 const REG_SECOND: u32 = 9;
-/// and the third.
-const REG_THIRD: u32 = 10;
+/// The last one of 16 bytes: nothing that is loaded for a lookup reaches it.
+const REG_LAST: u32 = 4;
 
 /// The expressions of one rule, in the order in which the kernel evaluates them.
 #[derive(Debug)]
@@ -126,9 +127,74 @@ impl Rule<'_> {
 
     /// Loads destination address, protocol and destination port, for a lookup.
     pub fn load_address_protocol_and_port(&mut self) -> &mut Self {
-        self.load_destination()
-            .meta_into(16, REG_SECOND)
-            .payload(2, 2, 2, REG_THIRD)
+        self.load_destination().and_protocol_and_port(true)
+    }
+
+    /// Loads source address, protocol and destination port. `has_port` false: 0 stands for the port.
+    pub fn load_caller(&mut self, has_port: bool) -> &mut Self {
+        self.load_address(false).and_protocol_and_port(has_port)
+    }
+
+    fn and_protocol_and_port(&mut self, has_port: bool) -> &mut Self {
+        let after = self.1.after_address();
+        self.meta_into(16, after);
+        if has_port {
+            return self.payload(2, 2, 2, after + 1);
+        }
+        self.expression("immediate", |e| {
+            e.be32(1, after + 1).nest(2, |data| {
+                data.attr(1, &[0; 2]);
+            });
+        })
+    }
+
+    /// Counts the packet under what was loaded.
+    pub fn count_in(&mut self, set: &str) -> &mut Self {
+        const UPDATE: u32 = 1;
+        self.expression("dynset", |e| {
+            e.text(1, set)
+                .be32(3, UPDATE)
+                .be32(4, REG)
+                .nest(7, |counter| {
+                    counter.text(1, "counter").nest(2, |_| {});
+                });
+        })
+    }
+
+    /// The source is in the set that [`super::Batch::add_addresses`] has made.
+    pub fn source_among(&mut self, set: u32) -> &mut Self {
+        self.load_address(false).expression("lookup", |e| {
+            e.text(1, UNNAMED_SET).be32(2, REG).be32(4, set);
+        })
+    }
+
+    /// A TCP segment that ends what its sender has written: it has the flag PSH.
+    pub fn is_pushed(&mut self) -> &mut Self {
+        const PSH: [u8; 1] = [0x08];
+        self.protocol(libc::IPPROTO_TCP as u8)
+            .payload(2, 13, 1, REG)
+            .mask(&PSH)
+            .compare(0, &PSH)
+    }
+
+    /// The destination port is one of these.
+    pub fn destination_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
+        const AT_MOST: u32 = 3;
+        const AT_LEAST: u32 = 5;
+        self.payload(2, 2, 2, REG)
+            .compare(AT_LEAST, &ports.start().to_be_bytes())
+            .compare(AT_MOST, &ports.end().to_be_bytes())
+    }
+
+    /// It is an ICMP error about a known connection, or IPv6's search for a neighbour, which is not tracked.
+    pub fn is_incidental(&mut self) -> &mut Self {
+        const STATE: u32 = 0;
+        const RELATED_UNTRACKED: u32 = (1 << 2) | (1 << 6);
+        let icmp = self.1.icmp();
+        self.protocol(icmp)
+            .connection(STATE)
+            .mask(&RELATED_UNTRACKED.to_ne_bytes())
+            .compare(1, &[0; 4])
     }
 
     /// It opens a TCP connection, or answers that.
@@ -196,12 +262,12 @@ impl Rule<'_> {
     pub fn mark(&mut self, mark: IpAddr) -> &mut Self {
         const MARK: u32 = 3;
         self.expression("immediate", |e| {
-            e.be32(1, REG_THIRD).nest(2, |data| {
+            e.be32(1, REG_LAST).nest(2, |data| {
                 data.attr(1, &octets(mark));
             });
         })
         .expression("meta", |e| {
-            e.be32(2, MARK).be32(3, REG_THIRD);
+            e.be32(2, MARK).be32(3, REG_LAST);
         })
     }
 

@@ -1,11 +1,13 @@
 //! Syslog servers: over the network, with TLS or without, or at a socket of the node.
 
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::Arc;
 
 use futures::FutureExt;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -14,6 +16,7 @@ use swarm_proto::log_driver::{Syslog, SyslogAddress, SyslogFormat};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram, UnixStream};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::journald::at;
 use super::{SendError, Sent, text};
@@ -26,8 +29,27 @@ const LOCAL: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 const ERROR: u8 = 3;
 const INFO: u8 = 6;
 
-trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {
+    fn socket(&self) -> BorrowedFd<'_>;
+}
+
+impl Duplex for TcpStream {
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.as_fd()
+    }
+}
+
+impl Duplex for UnixStream {
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.as_fd()
+    }
+}
+
+impl Duplex for TlsStream<TcpStream> {
+    fn socket(&self) -> BorrowedFd<'_> {
+        self.get_ref().0.as_fd()
+    }
+}
 
 enum Connection {
     Udp(UdpSocket),
@@ -147,9 +169,13 @@ fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &s
 
 /// None if the server has hung up: what is written then is lost.
 fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
-    let mut said = [0; 64];
-    let is_over = stream.read(&mut said).now_or_never();
-    match is_over {
+    // The kernel knows it before the async runtime does.
+    let mut socket = [PollFd::from_borrowed_fd(stream.socket(), PollFlags::RDHUP)];
+    if poll(&mut socket, Some(&Timespec::default())) == Ok(1) {
+        return None;
+    }
+    // TLS may end before its connection does.
+    match stream.read(&mut [0; 64]).now_or_never() {
         None | Some(Ok(1..)) => Some(stream),
         Some(Ok(0) | Err(_)) => None,
     }
@@ -245,5 +271,18 @@ fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     match read.is_empty() {
         true => Err(format!("{path}: there is no certificate in it")),
         false => Ok(read),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hang_up_is_seen_at_once() {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        let ours = still_open(Box::new(ours)).unwrap();
+        drop(theirs);
+        assert!(still_open(ours).is_none());
     }
 }

@@ -4,11 +4,13 @@
 //! (file and key), so that a record that is damaged, or was moved, does not
 //! open. Pure but for the random numbers.
 
+use std::fmt;
+
 use chacha20::cipher::consts::U10;
 use chacha20::cipher::generic_array::GenericArray;
 use chacha20::hchacha;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use swarm_identity::DataKey;
+use zeroize::Zeroizing;
 
 /// Format of a sealed record: this byte, nonce, ciphertext with tag.
 const VERSION: u8 = 1;
@@ -16,7 +18,37 @@ const NONCE: usize = 24;
 const TAG: usize = 16;
 
 /// Bytes by which a sealed record is longer than what is in it.
-pub(crate) const OVERHEAD: usize = 1 + NONCE + TAG;
+pub const OVERHEAD: usize = 1 + NONCE + TAG;
+
+/// The key that the raft log and its snapshots are encrypted with on disk.
+#[derive(Clone, PartialEq, Eq)]
+pub struct DataKey(Zeroizing<[u8; 32]>);
+
+impl DataKey {
+    /// A new one.
+    #[must_use]
+    pub fn random() -> Self {
+        Self(Zeroizing::new(rand::random()))
+    }
+
+    /// From its bytes.
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        Self(Zeroizing::new(bytes))
+    }
+
+    /// Its bytes: a secret.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for DataKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("DataKey")
+    }
+}
 
 /// Why a sealed record does not open.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +94,7 @@ impl Sealer {
     }
 
     /// Appends the sealed record.
-    pub(crate) fn seal_to(&self, place: &[u8], plain: &[u8], record: &mut Vec<u8>) {
+    pub fn seal_to(&self, place: &[u8], plain: &[u8], record: &mut Vec<u8>) {
         let nonce: [u8; NONCE] = rand::random();
         let (key, short) = self.cipher(&nonce);
         record.push(VERSION);

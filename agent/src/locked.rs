@@ -1,0 +1,56 @@
+//! A locked manager has no agent. This keeps the promise of `--on-silence stop` in its place.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use swarm_disk::{Disk, Threads};
+
+use crate::agent::AgentError;
+use crate::assignments::store::LocalStore;
+use crate::owner::Owner;
+use crate::runtime::Runtime;
+use crate::tasks::spec::stop_grace;
+
+/// Reads the assignments. The returned future stops each task that must not run without a manager, if the node
+/// `is_locked` still when the task's time is over.
+///
+/// # Errors
+/// The assignments cannot be read.
+pub async fn stop_unheard(
+    disk: Arc<dyn Disk>,
+    threads: Threads,
+    data_dir: PathBuf,
+    runtime: Arc<dyn Runtime>,
+    is_locked: impl Fn() -> bool,
+) -> Result<impl Future<Output = ()>, AgentError> {
+    let opening = async move {
+        LocalStore::open(&*disk, threads, &data_dir)
+            .await
+            .map(|(_, stored)| stored)
+    };
+    let stored = threads
+        .blocking()
+        .run(opening)
+        .await
+        .map_err(|_| AgentError::Stopped)??;
+    Ok(async move {
+        let (runtime, is_locked) = (&runtime, &is_locked);
+        let stops = stored.held.tasks.into_iter().filter_map(|(id, task)| {
+            let after = task.spec.as_ref()?.stops_after()?;
+            Some(async move {
+                tokio::time::sleep(after).await;
+                if is_locked() {
+                    let end = runtime.stop(&Owner::Task(id), stop_grace(&task)).await;
+                    tracing::warn!(
+                        task = task.id,
+                        ?end,
+                        "this node is locked: the task is stopped, as its service says"
+                    );
+                }
+            })
+        });
+        let stops: Vec<_> = stops.collect();
+        join_all(stops).await;
+    })
+}

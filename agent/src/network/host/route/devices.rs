@@ -1,0 +1,57 @@
+//! Links that stand on this namespace and are used in another one.
+
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+
+use super::super::netlink::{ACK, CREATE, EXCL};
+use super::{IFLA_INFO_DATA, IFLA_INFO_KIND, Route, VethEnd, link_header, write_end};
+
+impl Route {
+    /// Makes a WireGuard device in `netns`; its UDP socket is in this namespace. `EOPNOTSUPP`: the kernel has none.
+    pub fn add_wireguard(&self, name: &str, netns: BorrowedFd<'_>) -> io::Result<()> {
+        self.call(|request| {
+            request
+                .message(
+                    libc::RTM_NEWLINK,
+                    ACK | CREATE | EXCL,
+                    &link_header(0, 0, false),
+                )
+                .text(libc::IFLA_IFNAME, name)
+                .u32(libc::IFLA_NET_NS_FD, netns.as_raw_fd() as u32)
+                .nest(libc::IFLA_LINKINFO, |info| {
+                    info.text(IFLA_INFO_KIND, "wireguard");
+                });
+        })
+    }
+
+    /// Gives a link that is down another name.
+    pub fn rename(&self, index: u32, name: &str) -> io::Result<()> {
+        self.call(|request| {
+            request
+                .message(libc::RTM_NEWLINK, ACK, &link_header(0, index, false))
+                .text(libc::IFLA_IFNAME, name);
+        })
+    }
+
+    /// Makes a link with an Ethernet address of its own on `parent`. Such links of one parent reach each other.
+    pub fn add_macvlan(&self, parent: u32, end: VethEnd<'_>, mtu: u32) -> io::Result<()> {
+        const MODE: u16 = 1;
+        const BRIDGE: u32 = 4;
+        self.call(|request| {
+            request.message(
+                libc::RTM_NEWLINK,
+                ACK | CREATE | EXCL,
+                &link_header(0, 0, false),
+            );
+            write_end(request, end, mtu);
+            request
+                .u32(libc::IFLA_LINK, parent)
+                .nest(libc::IFLA_LINKINFO, |info| {
+                    info.text(IFLA_INFO_KIND, "macvlan")
+                        .nest(IFLA_INFO_DATA, |data| {
+                            data.u32(MODE, BRIDGE);
+                        });
+                });
+        })
+    }
+}

@@ -1,0 +1,178 @@
+//! Brings a network's table into the kernel: into its sandboxes, its overlay, and the name server.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use swarm_proto::NetworkId;
+use swarm_proto::network::Driver;
+
+use super::ingress::is_ingress;
+use super::inner::Inner;
+use super::names::client::names_of;
+use super::overlay::Shape;
+use super::sandbox::LiveSandbox;
+use super::{NetworkError, NetworkView};
+use crate::timing::{HANDSHAKE_LOOK, HANDSHAKE_MAX};
+
+impl Inner {
+    /// See [`super::Dataplane::set_network`].
+    pub(super) async fn set_table(
+        self: &Arc<Self>,
+        mut view: NetworkView,
+    ) -> Result<Duration, NetworkError> {
+        let _turn = self.applying.read().await;
+        if let (Driver::Bridge, Some((node, ..))) = (view.network.kind(), &*self.data_path.lock()) {
+            view.endpoints = view
+                .endpoints
+                .into_iter()
+                .filter(|(_, row)| row.node_id == **node)
+                .collect();
+        }
+        let (network, view) = (NetworkId::from(&view.network.id), Arc::new(view));
+        let old = self.views.lock().insert(network.clone(), Arc::clone(&view));
+        // Refused now rather than when the first task needs it.
+        if let Some(underlay) = *self.underlay.lock() {
+            Shape::parse(&view, underlay)?;
+        }
+        let follow = view.network.policy().is_some()
+            || old.as_ref().is_none_or(|old| old.network != view.network);
+        let gone = old.map_or_else(Vec::new, |old| gone_addresses(&old, &view));
+        let applied = self.apply(network.clone(), follow, gone).await;
+        // The same table again would seem to change nothing for the sandboxes.
+        self.reach
+            .lock()
+            .stale
+            .extend(applied.is_err().then_some(network));
+        applied
+    }
+
+    /// `follow`: routes or filters of the sandboxes may have to change. `gone`: addresses that nobody has any more.
+    async fn apply(
+        self: &Arc<Self>,
+        network: NetworkId,
+        follow: bool,
+        gone: Vec<IpAddr>,
+    ) -> Result<Duration, NetworkError> {
+        let id = network.clone();
+        if self.view(&network).is_some_and(|view| is_ingress(&view)) {
+            return self
+                .blocking(move |inner| inner.apply_ingress(&id))
+                .await
+                .map(|()| Duration::ZERO);
+        }
+        // First: a new caller must find its way back, and be let in, as soon as it is heard.
+        let followed = match follow {
+            true => self.in_sandboxes(&network, Self::follow).await,
+            false => Ok(()),
+        };
+        let synced = self.blocking(move |inner| match inner.network_slot(&id).lock().as_mut() {
+            Some(overlay) => inner.sync_network(overlay, &id),
+            None => Ok(()),
+        });
+        let synced = synced.await;
+        let Some(view) = self.view(&network) else {
+            return Ok(Duration::ZERO);
+        };
+        let gone = Arc::new(gone);
+        let balance = self.in_sandboxes(&network, move |inner, live, _| {
+            inner.balance_one(live, &gone)
+        });
+        let (balanced, named) = tokio::join!(balance, self.names.set_network(names_of(&view)));
+        followed.and(synced).and(balanced).and(named)
+    }
+
+    /// What the node's ports lead to, and what of its tasks may be reached.
+    fn apply_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        self.sync_ingress(network)?;
+        for slot in self.all_sandboxes() {
+            if let Some(live) = slot.lock().as_mut() {
+                self.open_ports(live)?;
+            }
+        }
+        self.look.notify_one();
+        Ok(())
+    }
+
+    /// Works on all sandboxes of a network, side by side.
+    async fn in_sandboxes(
+        self: &Arc<Self>,
+        network: &NetworkId,
+        work: impl Fn(&Self, &mut LiveSandbox, &NetworkId) -> Result<(), NetworkError>
+        + Clone
+        + Send
+        + 'static,
+    ) -> Result<(), NetworkError> {
+        let each = self.all_sandboxes().into_iter().map(move |slot| {
+            let (network, work) = (network.clone(), work.clone());
+            self.blocking(move |inner| match slot.lock().as_mut() {
+                Some(live) if live.plan.attachments.iter().any(|(id, _)| *id == network) => {
+                    work(inner, live, &network)
+                }
+                _ => Ok(()),
+            })
+        });
+        try_join_all(each).await.map(drop)
+    }
+
+    /// Waits for first handshakes that are under way, for at most [`HANDSHAKE_MAX`]. Meanwhile networks follow what is known of
+    /// the ways to other nodes.
+    pub(super) async fn settle(self: &Arc<Self>) -> Result<(), NetworkError> {
+        let begin = tokio::time::Instant::now();
+        let _turn = self.settling.lock().await;
+        loop {
+            let awaits = self.blocking(|inner| {
+                let underlay = *inner.underlay.lock();
+                let mut meshes = inner.meshes.lock();
+                // A failure is told among the hops.
+                let synced = underlay.is_some_and(|underlay| meshes.sync_tunnel(underlay).is_ok());
+                inner.note_unheard(&meshes);
+                Ok(synced && meshes.awaits_handshake())
+            });
+            let awaits = awaits.await?;
+            self.apply_stale().await?;
+            if !awaits || begin.elapsed() >= HANDSHAKE_MAX {
+                return Ok(());
+            }
+            tokio::time::sleep(HANDSHAKE_LOOK).await;
+        }
+    }
+
+    /// Applies those tables again that mean something else now.
+    pub(super) async fn apply_stale(self: &Arc<Self>) -> Result<(), NetworkError> {
+        let shared = self.applying.read().await;
+        if self.reach.lock().stale.is_empty() {
+            return Ok(());
+        }
+        drop(shared);
+        let _alone = self.applying.write().await;
+        let stale = std::mem::take(&mut self.reach.lock().stale);
+        let mut result = Ok(());
+        for network in stale
+            .into_iter()
+            .filter(|network| self.views.lock().contains_key(network))
+        {
+            if let Err(error) = self.apply(network.clone(), true, Vec::new()).await {
+                self.reach.lock().stale.insert(network);
+                result = Err(error);
+            }
+        }
+        result
+    }
+}
+
+/// Addresses that were in the old table and are in no row of the new one, or there with another Ethernet address.
+fn gone_addresses(old: &NetworkView, new: &NetworkView) -> Vec<IpAddr> {
+    fn addrs(view: &NetworkView) -> BTreeSet<(IpAddr, &str)> {
+        view.endpoints
+            .values()
+            .flat_map(|row| row.addrs().map(|addr| (addr, row.addr.as_str())))
+            .collect()
+    }
+    addrs(old)
+        .difference(&addrs(new))
+        .map(|(addr, _)| *addr)
+        .collect()
+}

@@ -1,0 +1,155 @@
+//! A node's private WireGuard key. It is in a file of the run directory: it outlasts `swarmd`, and no reboot.
+//!
+//! A device has one key at a time. So a new one is only announced at first. The node takes it when it comes back in the
+//! managers' table, which all its peers get at the same moment.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::device::{Key, public};
+use crate::timing::TUNNEL_KEY_LIFE;
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Stored {
+    /// Private and public half.
+    used: (Key, Key),
+    newest: (Key, Key),
+    made: SystemTime,
+    /// The highest `Network.key_generation` so far.
+    generation: u64,
+}
+
+impl Stored {
+    fn new() -> Self {
+        let private = rand::random();
+        let key = (private, public(private));
+        Self {
+            used: key,
+            newest: key,
+            made: SystemTime::now(),
+            generation: 0,
+        }
+    }
+}
+
+/// The key in use, and the next one.
+pub struct Keys {
+    file: PathBuf,
+    stored: Stored,
+    announced: watch::Sender<Bytes>,
+}
+
+impl std::fmt::Debug for Keys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keys")
+            .field("file", &self.file)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Keys {
+    /// Reads the file, or makes it.
+    pub fn open(file: PathBuf) -> io::Result<Self> {
+        let stored = fs::read(&file)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let stored = stored.unwrap_or_else(Stored::new);
+        let mut keys = Self {
+            file,
+            stored,
+            announced: watch::Sender::default(),
+        };
+        keys.store(stored)?;
+        Ok(keys)
+    }
+
+    fn store(&mut self, stored: Stored) -> io::Result<()> {
+        let new = self.file.with_extension("new");
+        let mut file = File::options()
+            .mode(0o600)
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .open(&new)?;
+        file.write_all(&serde_json::to_vec(&stored)?)?;
+        fs::rename(new, &self.file)?;
+        self.stored = stored;
+        self.announced.send_replace(stored.newest.1.to_vec().into());
+        Ok(())
+    }
+
+    /// The newest public key, now and later.
+    pub fn announced(&self) -> watch::Receiver<Bytes> {
+        self.announced.subscribe()
+    }
+
+    /// Private and public half of the one in use.
+    pub fn used(&self) -> (Key, Key) {
+        self.stored.used
+    }
+
+    /// A table says that the others know this node by this public key.
+    pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
+        let Stored { used, newest, .. } = self.stored;
+        match used != newest && known == newest.1 {
+            true => self.store(Stored {
+                used: newest,
+                ..self.stored
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// Announces a new key if the one in use is old, or a network asks for a higher generation.
+    pub fn rotate(&mut self, generation: u64, now: SystemTime) -> io::Result<()> {
+        let old = self.stored;
+        let is_old = now
+            .duration_since(old.made)
+            .is_ok_and(|age| age >= TUNNEL_KEY_LIFE);
+        match old.used == old.newest && (is_old || generation > old.generation) {
+            true => self.store(Stored {
+                used: old.used,
+                made: now,
+                generation: generation.max(old.generation),
+                ..Stored::new()
+            }),
+            false => Ok(()),
+        }
+    }
+
+    /// The node leaves its swarm: the next one gets to know another key.
+    pub fn forget(&mut self) -> io::Result<()> {
+        self.store(Stored::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_key_is_used_until_the_others_know_the_next_also_over_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Keys::open(dir.path().join("keys")).unwrap();
+        let (mut keys, now) = (open(), SystemTime::now());
+        let first = keys.used();
+        keys.rotate(0, now).unwrap();
+        assert_eq!(keys.announced().borrow()[..], first.1);
+        keys.rotate(0, now + TUNNEL_KEY_LIFE).unwrap();
+        let next = keys.announced().borrow().clone();
+        assert_ne!(next[..], first.1);
+        let mut keys = open();
+        keys.rotate(7, now).unwrap();
+        keys.confirm(&first.1).unwrap();
+        assert_eq!(keys.used(), first);
+        keys.confirm(&next).unwrap();
+        assert_eq!(open().used().1, next[..]);
+    }
+}

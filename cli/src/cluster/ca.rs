@@ -1,0 +1,110 @@
+//! `swarm ca`
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use swarm_proto::v1::{ListNodesRequest, NodeState, ObjectKind, RotateRootRequest};
+
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+use crate::output::human::parse_duration;
+
+/// Display and rotate the root CA
+#[derive(clap::Args, Debug)]
+pub struct Ca {
+    /// Rotate the swarm CA - if no certificate or key are provided, new ones will be generated
+    #[arg(long)]
+    rotate: bool,
+    /// Path to the PEM-formatted root CA certificate to use
+    #[arg(long, requires_all = ["rotate", "ca_key"])]
+    ca_cert: Option<PathBuf>,
+    /// Path to the PEM-formatted root CA key to use
+    #[arg(long, requires = "ca_cert")]
+    ca_key: Option<PathBuf>,
+    /// Validity period for node certificates (ns|us|ms|s|m|h)
+    #[arg(long, requires = "rotate", value_parser = parse_duration)]
+    cert_expiry: Option<Duration>,
+    /// Exit immediately instead of waiting for the root rotation to converge
+    #[arg(short, long, requires = "rotate")]
+    detach: bool,
+    /// Suppress progress output
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// Prints the root, after its rotation if one is asked for.
+pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
+    if flags.rotate {
+        let read = |path: Option<PathBuf>| {
+            path.map_or(Ok(Vec::new()), |path| {
+                std::fs::read(&path)
+                    .map_err(|error| format!("cannot read {}: {error}", path.display()))
+            })
+        };
+        let request = RotateRootRequest {
+            cert_pem: read(flags.ca_cert)?.into(),
+            key_pem: read(flags.ca_key)?.into(),
+        };
+        if let Some(expiry) = flags.cert_expiry {
+            super::update::set_cert_expiry(expiry, daemon).await?;
+        }
+        daemon.control().rotate_root(request).await?;
+        if flags.detach {
+            return Ok(());
+        }
+        daemon
+            .follow(
+                &[ObjectKind::Cluster, ObjectKind::Node],
+                flags.quiet,
+                async || progress(daemon).await,
+            )
+            .await?;
+        if !flags.quiet {
+            output::line("All nodes have the new root. The join tokens are new, too.")?;
+        }
+    }
+    output::line(
+        String::from_utf8_lossy(&daemon.cluster().await?.root_ca.unwrap_or_default().cert_pem)
+            .trim(),
+    )
+}
+
+/// Nothing when all nodes have the newest root.
+async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
+    let root = daemon.cluster().await?.root_ca.unwrap_or_default();
+    let digest = root.next.map_or(root.digest, |next| next.digest);
+    let nodes = daemon.nodes(ListNodesRequest::default()).await?;
+    let [issued, trusting] = [0, 1].map(|which| {
+        nodes
+            .iter()
+            .filter(|node| node.roots()[which] == digest)
+            .count()
+    });
+    if trusting == nodes.len() {
+        return Ok(Vec::new());
+    }
+    let mut lines = vec![
+        format!("desired root digest: {digest}"),
+        format!("  rotated TLS certificates: {issued}/{} nodes", nodes.len()),
+        format!(
+            "  rotated CA certificates:  {trusting}/{} nodes",
+            nodes.len()
+        ),
+    ];
+    let down = nodes.iter().filter(|node| {
+        node.roots()[1] != digest
+            && node
+                .status
+                .iter()
+                .any(|status| status.state() == NodeState::Down)
+    });
+    lines.extend(down.map(|node| {
+        format!(
+            "  waiting for {}, which is down: bring it back, or `swarm node rm` it. The rotation \
+             goes on after Ctrl-C",
+            node.hostname()
+        )
+    }));
+    Ok(lines)
+}

@@ -1,0 +1,61 @@
+//! `swarm unlock` and `swarm unlock-key`
+
+use swarm_proto::v1::{GetUnlockKeyRequest, LocalState, UnlockRequest};
+
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+use crate::terminal::ask_secret;
+
+/// Unlock a manager that has started with autolock; reads the key from the terminal or from standard input
+#[derive(clap::Args, Debug)]
+pub struct Unlock {}
+
+/// Manage the unlock key
+#[derive(clap::Args, Debug, Default)]
+pub struct UnlockKey {
+    /// Only display the key
+    #[arg(short, long)]
+    quiet: bool,
+    /// Rotate the unlock key
+    #[arg(long)]
+    rotate: bool,
+}
+
+pub async fn unlock(_: Unlock, daemon: &Daemon) -> Result {
+    match daemon.info().await?.state() {
+        LocalState::Locked => {}
+        LocalState::Inactive => return Err("Error: This node is not part of a swarm".into()),
+        _ => return Err("Error: swarm is not locked".into()),
+    }
+    let key = ask_secret("Please enter unlock key: ")?;
+    daemon.recovery().unlock(UnlockRequest { key }).await?;
+    Ok(())
+}
+
+pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
+    let request = GetUnlockKeyRequest {
+        rotate: flags.rotate,
+    };
+    let key = daemon
+        .control()
+        .get_unlock_key(request)
+        .await?
+        .into_inner()
+        .key;
+    if key.is_empty() {
+        return Err("no unlock key is set: `swarm cluster update --autolock` makes one".into());
+    }
+    if flags.quiet {
+        return output::line(&key);
+    }
+    if flags.rotate {
+        output::line(
+            "Successfully rotated manager unlock key. A manager that is off or locked now needs the old one once more.\n",
+        )?;
+    }
+    output::line(&format!(
+        "To unlock a swarm manager after it restarts, run the `swarm unlock`\ncommand and provide the following key:\n\n    {key}\n\n\
+         Please remember to store this key in a password manager, since without it you\nwill not be able to restart the manager."
+    ))
+}

@@ -1,0 +1,113 @@
+//! Which swarmd is spoken to: this machine's, or one elsewhere with a person's certificate.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+
+use crate::failure::{Failure, Result};
+
+/// Of Docker's API over TLS.
+const PORT: u16 = 2376;
+const CONNECT_MAX: Duration = Duration::from_secs(15);
+
+type Any = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct Target {
+    /// The socket of swarmd
+    #[arg(
+        long,
+        global = true,
+        env = "SWARM_SOCKET",
+        default_value = "/run/swarm/swarm.sock"
+    )]
+    pub socket: PathBuf,
+    /// A node with docker-listen to speak to instead ("tcp://HOST:2376")
+    #[arg(short = 'H', long, env = "SWARM_HOST")]
+    pub host: Option<String>,
+    /// With --host: a directory that `swarm cert create` has made (default: $DOCKER_CERT_PATH)
+    #[arg(long, env = "SWARM_CERT_PATH")]
+    pub cert_path: Option<PathBuf>,
+}
+
+impl Target {
+    /// The node elsewhere, if one is named.
+    pub fn remote(&self) -> Option<&str> {
+        self.host.as_deref().filter(|host| !host.is_empty())
+    }
+
+    /// Where this machine has Docker's API.
+    pub(super) fn docker_socket(&self) -> PathBuf {
+        self.socket.with_file_name("docker.sock")
+    }
+
+    /// A connection to Docker's API.
+    pub(super) async fn connect(&self) -> Result<Either<UnixStream, TlsStream<TcpStream>>> {
+        let Some(host) = self.remote() else {
+            let socket = self.docker_socket();
+            return UnixStream::connect(&socket)
+                .await
+                .map(Either::Left)
+                .map_err(|error| Failure::unreached(&socket, &error));
+        };
+        let dir = self
+            .cert_path
+            .clone()
+            .or_else(|| std::env::var_os("DOCKER_CERT_PATH").map(PathBuf::from));
+        let dir =
+            dir.ok_or("--host needs --cert-path: a directory that `swarm cert create` has made")?;
+        let config = tls(&dir).map_err(|error| {
+            format!(
+                "cannot use ca.pem, cert.pem and key.pem in {}: {error}",
+                dir.display()
+            )
+        })?;
+        let opened = tokio::time::timeout(CONNECT_MAX, open(host, config))
+            .await
+            .unwrap_or_else(|_| Err("no answer".into()));
+        opened.map(Either::Right).map_err(|error| {
+            format!(
+                "Cannot connect to the swarm daemon at {host}: {error}. Has it docker-listen in \
+                 its settings?"
+            )
+            .into()
+        })
+    }
+}
+
+fn tls(dir: &Path) -> std::result::Result<ClientConfig, Any> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(CertificateDer::pem_file_iter(dir.join("ca.pem"))?.flatten());
+    let (own, key) = (
+        CertificateDer::from_pem_file(dir.join("cert.pem"))?,
+        PrivateKeyDer::from_pem_file(dir.join("key.pem"))?,
+    );
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    Ok(builder
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_client_auth_cert(vec![own], key)?)
+}
+
+async fn open(host: &str, config: ClientConfig) -> std::result::Result<TlsStream<TcpStream>, Any> {
+    let uri: http::Uri = host.parse()?;
+    let name = uri
+        .host()
+        .ok_or("it names no host")?
+        .trim_matches(['[', ']'])
+        .to_owned();
+    let stream = TcpStream::connect((name.as_str(), uri.port_u16().unwrap_or(PORT))).await?;
+    stream.set_nodelay(true)?;
+    Ok(TlsConnector::from(Arc::new(config))
+        .connect(ServerName::try_from(name)?, stream)
+        .await?)
+}

@@ -1,0 +1,162 @@
+//! `swarm network check`
+
+use serde_json::{Value, json};
+use swarm_proto::v1::{CheckNetworksRequest, CheckNetworksResponse, CheckedPath, Hop, HopState};
+
+use crate::daemon::Daemon;
+use crate::failure::{Failure, Result};
+use crate::output;
+
+/// Paths that are shown hop by hop, and kinds of refused attempts, unless all are asked for.
+const PATHS_SHOWN: usize = 3;
+const DENIALS_SHOWN: usize = 10;
+
+/// Check that one service reaches another, or all nodes each other, and name the first hop that is wrong
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Examples:\n  swarm net check\n  swarm net check web db:5432\n\nThe exit status \
+                  is 2 if a path is broken."
+)]
+pub struct Check {
+    /// Show every hop of every path
+    #[arg(short, long)]
+    verbose: bool,
+    /// Format output
+    #[arg(long, value_parser = ["json"])]
+    format: Option<String>,
+    /// Services or tasks; with a port, a TCP connection is tried. Without them: everything
+    #[arg(value_name = "FROM TO[:PORT]")]
+    ends: Vec<String>,
+}
+
+fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
+    let text = ends.join(" ").replace("->", " ").replace('→', " ");
+    match text.split_whitespace().collect::<Vec<_>>()[..] {
+        [] | ["all"] => Ok(CheckNetworksRequest::default()),
+        [from, to] if to != "-" => {
+            let (to, port) = to.split_once(':').unwrap_or((to, "0"));
+            let port: u16 = port
+                .trim_end_matches("/tcp")
+                .parse()
+                .map_err(|_| format!("invalid port {port:?}: a TCP port, 1 to 65535"))?;
+            Ok(CheckNetworksRequest {
+                from: from.to_owned(),
+                to: to.to_owned(),
+                port: port.into(),
+            })
+        }
+        _ => Err(
+            "name who calls and who is called, as in `swarm net check web db:5432`; or nobody, \
+             for everything"
+                .into(),
+        ),
+    }
+}
+
+/// Prints the verdict, then the paths.
+pub async fn run(flags: Check, daemon: &Daemon) -> Result {
+    let mut told = daemon
+        .insight()
+        .check_networks(request(&flags.ends)?)
+        .await?
+        .into_inner();
+    told.paths
+        .sort_by_key(|path| std::cmp::Reverse(state(path)));
+    match flags.format {
+        Some(_) => output::line(&as_json(&told).to_string())?,
+        None => output::print(&text(&told, flags.verbose))?,
+    }
+    match told.paths.first().map(state) {
+        Some(HopState::Broken) => Err(Failure::Exit(2)),
+        _ => Ok(()),
+    }
+}
+
+/// Of its worst hop.
+fn state(path: &CheckedPath) -> HopState {
+    path.hops.iter().map(Hop::state).max().unwrap_or_default()
+}
+
+fn word(state: HopState) -> &'static str {
+    match state {
+        HopState::Well => "ok",
+        HopState::Mended => "mended",
+        HopState::Broken => "broken",
+    }
+}
+
+/// The paths come worst first.
+fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
+    let worst = told.paths.first().map(state).unwrap_or_default();
+    let hops = told.paths.iter().flat_map(|path| &path.hops);
+    let first = hops
+        .filter(|hop| hop.state() == worst && worst != HopState::Well)
+        .min_by_key(|hop| hop.kind);
+    let mut lines = vec![first.map_or("All is well.".to_owned(), |hop| {
+        let verdict = if worst == HopState::Broken {
+            "Broken"
+        } else {
+            "Mended"
+        };
+        let place = if hop.node.is_empty() {
+            String::new()
+        } else {
+            format!(" on {}", hop.node)
+        };
+        format!(
+            "{verdict} at {}{place}: {}\nTo do: {}",
+            hop.kind().word(),
+            hop.text,
+            hop.advice
+        )
+    })];
+    for (at, path) in told.paths.iter().enumerate() {
+        let whole = verbose || at < PATHS_SHOWN;
+        lines.extend((whole || at == PATHS_SHOWN).then(String::new));
+        lines.push(format!("{}: {}", path.title, word(state(path))));
+        let width = path
+            .hops
+            .iter()
+            .map(|hop| hop.node.len())
+            .max()
+            .unwrap_or(0);
+        let shown = path
+            .hops
+            .iter()
+            .filter(|hop| whole || hop.state() != HopState::Well);
+        lines.extend(shown.map(|hop| {
+            format!(
+                "  {:6}  {:10}  {:width$}  {}",
+                word(hop.state()),
+                hop.kind().word(),
+                hop.node,
+                hop.text
+            )
+        }));
+    }
+    if told.untried > 0 {
+        lines.push(format!(
+            "{} more pairs were not tried: name tasks, as in web.7",
+            told.untried
+        ));
+    }
+    lines.extend((!told.denials.is_empty()).then(|| "\nDenied by policy:".to_owned()));
+    let denials = told
+        .denials
+        .iter()
+        .take(if verbose { usize::MAX } else { DENIALS_SHOWN });
+    lines.extend(denials.map(|denial| {
+        format!(
+            "  {} × {}->{}:{} on {}",
+            denial.count, denial.from, denial.to, denial.port, denial.network
+        )
+    }));
+    lines.join("\n") + "\n"
+}
+
+fn as_json(told: &CheckNetworksResponse) -> Value {
+    let hop = |hop: &Hop| json!({"Kind": hop.kind().word(), "State": word(hop.state()), "Node": hop.node, "Text": hop.text, "Advice": hop.advice});
+    let paths = told.paths.iter().map(|path| json!({"Title": path.title, "State": word(state(path)), "Hops": path.hops.iter().map(hop).collect::<Value>()}));
+    let denials = told.denials.iter().map(|one| json!({"Network": one.network, "From": one.from, "To": one.to, "Port": one.port, "Count": one.count}));
+    json!({"Paths": paths.collect::<Value>(), "Denied": denials.collect::<Value>(), "Untried": told.untried})
+}

@@ -1,0 +1,135 @@
+//! `swarm node drain`
+
+use std::time::Duration;
+
+use swarm_proto::names::{is_attachment, task_short_name};
+use swarm_proto::task_state::{self, is_terminal};
+use swarm_proto::v1::{
+    ListTasksRequest, NodeAvailability, NodeSpec, NodeState, ObjectKind, Task, TaskState,
+};
+
+use super::{change, get};
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+use crate::output::human::{parse_duration, show_duration};
+
+/// Move the tasks off a node, one after the other, and let it take no new ones
+#[derive(clap::Args, Debug)]
+pub struct Drain {
+    /// Wait until no task is left on it, and their replacements run
+    #[arg(short, long)]
+    wait: bool,
+    /// Wait no longer than this, and fail then; the drain goes on (ns|us|ms|s|m|h)
+    #[arg(long, value_parser = parse_duration, requires = "wait")]
+    timeout: Option<Duration>,
+    /// Stop all tasks at once, also those that have no other place, as `node update --availability drain` does
+    #[arg(short, long)]
+    force: bool,
+    /// The node
+    node: String,
+}
+
+pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
+    let node = get(daemon, &flags.node).await?;
+    let own = daemon
+        .tasks(ListTasksRequest {
+            nodes: vec![node.id.clone()],
+            ..Default::default()
+        })
+        .await?;
+    let past: Vec<String> = own
+        .into_iter()
+        .filter(|task| is_terminal(task.state()))
+        .map(|task| task.id)
+        .collect();
+    change(daemon, &node.id, |old| {
+        Ok(Some(NodeSpec {
+            availability: NodeAvailability::Drain.into(),
+            rolling_drain: !flags.force,
+            ..old.clone()
+        }))
+    })
+    .await?;
+    if flags.wait {
+        let leaves = |task: &Task| {
+            task.node_id == node.id && !is_attachment(task) && !past.contains(&task.id)
+        };
+        let limit = flags.timeout.unwrap_or(Duration::MAX);
+        let waited = tokio::time::timeout(limit, wait_until_gone(daemon, leaves)).await;
+        waited.map_err(|_| {
+            format!(
+                "{} is not drained after {}; the drain goes on, and --force stops what is left",
+                flags.node,
+                show_duration(limit)
+            )
+        })??;
+    }
+    output::line(&flags.node)
+}
+
+/// Returns when these tasks have ended, and their replacements run. Says what each waits for.
+pub async fn wait_until_gone(daemon: &Daemon, leaves: impl Fn(&Task) -> bool) -> Result {
+    let look = async || {
+        let (tasks, nodes) = (
+            daemon.tasks(Default::default()).await?,
+            daemon.nodes(Default::default()).await?,
+        );
+        let is_down = |id: &str| {
+            nodes.iter().any(|node| {
+                node.id == id
+                    && node
+                        .status
+                        .iter()
+                        .any(|status| status.state() == NodeState::Down)
+            })
+        };
+        let lines = tasks.iter().filter(|task| leaves(task)).filter_map(|old| {
+            let same_slot = |new: &&Task| {
+                new.id != old.id
+                    && old.slot > 0
+                    && (&new.service_id, new.slot) == (&old.service_id, old.slot)
+            };
+            let new = tasks.iter().filter(same_slot).find(|new| is_wanted(new));
+            let is_gone = is_terminal(old.state()) || (!is_wanted(old) && is_down(&old.node_id));
+            Some(format!(
+                "{}: {}",
+                task_short_name(old),
+                waits_for(old, is_gone, new)?
+            ))
+        });
+        Ok(lines.collect())
+    };
+    daemon
+        .follow(&[ObjectKind::Task, ObjectKind::Node], false, look)
+        .await
+}
+
+fn is_wanted(task: &Task) -> bool {
+    task.desired_state() <= TaskState::Running && !is_terminal(task.state())
+}
+
+fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
+    let coming = new
+        .and_then(|new| new.status.as_ref())
+        .filter(|status| status.state() < TaskState::Running || !status.healthy);
+    match coming {
+        Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
+            "runs on (`node drain --force` stops it, and keeps its volumes), since its replacement waits: {}",
+            status.err
+        )),
+        Some(status) if !status.err.is_empty() => {
+            Some(format!("its replacement waits: {}", status.err))
+        }
+        Some(status) if status.state() < TaskState::Assigned => Some(format!(
+            "its replacement is {}",
+            task_state::name(status.state())
+        )),
+        Some(_) => Some("its replacement is starting".to_owned()),
+        None if is_gone => None,
+        None if is_wanted(old) && new.is_none() => {
+            Some("waits until its service can spare it; if that lasts, ask `swarm why`".to_owned())
+        }
+        None => Some("is stopping".to_owned()),
+    }
+}

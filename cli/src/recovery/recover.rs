@@ -1,0 +1,178 @@
+//! `swarm recover`
+
+use swarm_proto::v1::{
+    AcceptRequest, AdoptRequest, Adopted, NodeAddresses, Nothing, RecoverRequest, Replica,
+};
+
+use super::{Addresses, counted};
+use crate::daemon::Daemon;
+use crate::failure::Result;
+use crate::output;
+use crate::output::list::table;
+
+const ALONE: &str = "WARNING! This manager will go on alone, and the others become workers. If they still have a quorum somewhere, what they decide is lost.
+A manager that is only locked is not reached either: it needs `swarm unlock`.";
+const NOT_ON_AGENTS: &str = "No agent knows these, so set them again: the swarm's settings with autolock, people's certificates, update rules and ranges of replicas,
+and whatever had no task (idle services, jobs, unused networks, secrets and configs). Deploying the stacks again does most of it.
+A lost service starts on any node: if its volumes are still there, constrain it to their node.";
+
+/// Bring back a swarm that has lost its quorum: shows what each manager has, and goes on with this one alone
+#[derive(clap::Args, Debug)]
+pub struct Recover {
+    /// No manager and no backup is left: become a manager that takes over what the nodes run
+    #[arg(long, group = "way")]
+    from_agents: bool,
+    /// On each node: trust that manager, and hand it what this node holds
+    #[arg(long, group = "way", num_args = 2, value_names = ["TOKEN", "HOST:PORT"], conflicts_with = "dry_run")]
+    accept: Vec<String>,
+    /// On that manager, when all nodes have accepted it: adopt what they have handed over
+    #[arg(long, group = "way")]
+    finish: bool,
+    /// Certificates have expired: renew this manager's, and for an hour those of the other members
+    #[arg(long, group = "way")]
+    certificates: bool,
+    /// Only show what there is
+    #[arg(long, conflicts_with_all = ["from_agents", "certificates"])]
+    dry_run: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Go on although there is a quorum, another manager has more, or nodes are missing
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    addresses: Addresses,
+}
+
+pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
+    let mut recovery = daemon.recovery();
+    if flags.from_agents {
+        let made = recovery
+            .gather(NodeAddresses::from(flags.addresses))
+            .await?
+            .into_inner();
+        return output::line(&format!(
+            "This node is a manager with a new root. Containers run on meanwhile. On each other node that is left, run:\n\n    \
+             swarm recover --accept {} {}\n\nThen, here:\n\n    swarm recover --finish\n",
+            made.token, made.addr
+        ));
+    }
+    if let [token, remote] = &flags.accept[..] {
+        let handed = recovery
+            .accept(AcceptRequest {
+                token: token.clone(),
+                remote: remote.clone(),
+            })
+            .await?
+            .into_inner();
+        return output::line(&format!(
+            "Handed over {}. After the last node, run `swarm recover --finish` on the manager.",
+            counted(&handed.objects)
+        ));
+    }
+    if flags.certificates {
+        recovery.renew_expired(Nothing {}).await?;
+        return output::line(
+            "This manager has a new certificate. Members that reach it within an hour get theirs by themselves.",
+        );
+    }
+    let dry_run = flags.dry_run || !flags.finish;
+    match recovery
+        .adopt(AdoptRequest {
+            dry_run,
+            force: flags.force,
+        })
+        .await
+    {
+        Ok(found) => show_adopted(found.get_ref(), dry_run),
+        Err(status) if flags.finish => Err(status.into()),
+        // It gathers nothing.
+        Err(_) => go_on_alone(flags, daemon).await,
+    }
+}
+
+fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
+    let verb = if dry_run {
+        "`swarm recover --finish` would adopt"
+    } else {
+        "Adopted"
+    };
+    output::line(&format!(
+        "{verb} {}. Nodes: {}",
+        counted(&found.objects),
+        found.nodes.join(" ")
+    ))?;
+    found
+        .missing
+        .iter()
+        .try_for_each(|node| output::line(&format!("Missing: node {node}")))?;
+    found
+        .lost
+        .iter()
+        .try_for_each(|what| output::line(&format!("Lost: {what}")))?;
+    output::line(NOT_ON_AGENTS)
+}
+
+fn row(replica: &Replica) -> Vec<String> {
+    let rest = match replica.error.as_str() {
+        "" => [
+            replica.term.to_string(),
+            replica.index.to_string(),
+            counted(&replica.objects),
+        ],
+        error => [
+            "-".to_owned(),
+            "-".to_owned(),
+            format!(
+                "not reached: {}",
+                error.rsplit(": ").next().unwrap_or(error)
+            ),
+        ],
+    };
+    [replica.hostname.clone(), replica.addr.clone()]
+        .into_iter()
+        .chain(rest)
+        .collect()
+}
+
+async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
+    let survey = daemon.recovery().survey(Nothing {}).await.map_err(|status| tonic::Status::new(status.code(),
+format!("{}\nIf no manager is left: `swarm restore FILE`, or `swarm recover --from-agents`.", status.message())))?.into_inner();
+    let head = ["MANAGER", "ADDRESS", "TERM", "LAST ENTRY", "HAS"]
+        .map(str::to_owned)
+        .to_vec();
+    output::line(&table(
+        [head]
+            .into_iter()
+            .chain(survey.replicas.iter().map(row))
+            .collect(),
+    ))?;
+    match survey.objection.as_str() {
+        "" if flags.dry_run => {
+            return output::line(
+                "There is no quorum, and no manager that answers has more than this one.",
+            );
+        }
+        objection if flags.dry_run => return output::line(objection),
+        _ if flags.force => {}
+        "" if flags.yes || output::confirmed(ALONE)? => {}
+        "" => return Err("Nothing was changed; --yes goes on without the question.".into()),
+        objection => return Err(objection.into()),
+    }
+    let request = RecoverRequest {
+        addresses: Some(flags.addresses.into()),
+        force: flags.force,
+    };
+    let done = daemon.recovery().recover(request).await?.into_inner();
+    output::line(&format!(
+        "Swarm recovered with {}. This node is its only manager, in a new epoch.",
+        counted(&done.objects)
+    ))?;
+    if !done.demoted.is_empty() {
+        output::line(&format!(
+            "Workers from now on: {}. `swarm node rm` those that are gone, `swarm node promote` two others.",
+            done.demoted.join(" ")
+        ))?;
+    }
+    Ok(())
+}

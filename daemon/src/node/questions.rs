@@ -1,0 +1,236 @@
+//! What a node says of itself and of its tasks. Changes nothing of its membership.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use sha2::{Digest as _, Sha256};
+use swarm_agent::agent::{Agent, AgentError};
+use swarm_agent::calls::of_process;
+use swarm_agent::owner::Owner;
+use swarm_agent::runtime::{
+    ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError,
+};
+use swarm_proto::defaults::GATEWAY_BRIDGE;
+use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, Platform, RegistryAuth, TaskCalls};
+use swarm_proto::{NetworkId, NodeId};
+use tonic::Status;
+
+use super::{Node, is_unheard, outside, runtime_status};
+use crate::manager::RunningManager;
+use crate::member::Membership;
+use crate::timing::BUSY_MAX;
+
+impl Node {
+    /// Whom the programs in tasks are connected to.
+    pub async fn calls(&self) -> Vec<TaskCalls> {
+        let Ok(containers) = self.on.runtime.list().await else {
+            return Vec::new();
+        };
+        let running = containers.into_iter().filter_map(|container| {
+            match (container.owner, container.state) {
+                (Owner::Task(task), ContainerState::Running { pid }) => Some((task, pid)),
+                _ => None,
+            }
+        });
+        let running: Vec<_> = running.collect();
+        let read = tokio::task::spawn_blocking(move || {
+            let read = running.into_iter().map(|(task, pid)| TaskCalls {
+                task_id: task.to_string(),
+                connections: of_process(pid)
+                    .into_iter()
+                    .map(|(peer, count)| (peer.to_string(), count))
+                    .collect(),
+            });
+            read.collect()
+        });
+        read.await.unwrap_or_default()
+    }
+
+    /// Names of the cluster's networks that are on this node now.
+    pub async fn networks_by_id(&self) -> Option<BTreeMap<NetworkId, String>> {
+        let member = tokio::time::timeout(BUSY_MAX, self.member.read())
+            .await
+            .ok()?;
+        let held = member.as_ref()?.agent.held_networks().await;
+        let names = held
+            .into_iter()
+            .map(|(id, network)| (id, network.name().to_owned()));
+        Some(names.collect())
+    }
+
+    /// What `swarm info` shows.
+    pub fn info(&self) -> InfoResponse {
+        let mut info = InfoResponse {
+            state: LocalState::Inactive.into(),
+            hostname: self.on.hostname.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            now: Some(SystemTime::now().into()),
+            network_faults: self.on.dataplane.faults(),
+            disks: self
+                .on
+                .host
+                .disk_use(&self.on.data_dir)
+                .into_iter()
+                .collect(),
+            ..Default::default()
+        };
+        // Whoever joins or leaves holds the lock until it is done: that is what is to be said then.
+        let Ok(member) = self.member.try_read() else {
+            info.set_state(LocalState::Pending);
+            return info;
+        };
+        let Some(member) = &*member else {
+            if self.is_locked() {
+                info.set_state(LocalState::Locked);
+            }
+            return info;
+        };
+        info.set_state(LocalState::Active);
+        info.node_id = member.identity.node_id().to_string();
+        info.cluster_id = member.identity.cluster_id().to_string();
+        info.set_role(member.identity.role());
+        let place = &member.place.settings;
+        info.advertise_addr = place.advertise_addr.to_string();
+        info.data_path_addr = place.data_path_addr.to_string();
+        info.error = self.troubles(member).join("; ");
+        info.managers = member.managers();
+        info.containers_running =
+            u32::try_from(member.agent.containers_running()).unwrap_or(u32::MAX);
+        info.certificate_expires = Some(member.identity.validity().not_after.into());
+        info.control_available = self.slot.is_open();
+        if let Some((nodes, managers)) = member.with_manager(RunningManager::counts) {
+            info.node_count = nodes;
+            info.manager_count = managers;
+        }
+        let level = member.with_manager(RunningManager::feature_level);
+        info.feature_level = level.unwrap_or_default();
+        info.backup_error = member
+            .with_manager(RunningManager::backup_error)
+            .unwrap_or_default();
+        info
+    }
+
+    /// What keeps a member from taking part in its swarm now.
+    fn troubles(&self, member: &Membership) -> Vec<String> {
+        let local = self.on.host.addresses().unwrap_or_default();
+        let moved = member.known.place(&local).trouble;
+        let session = member.agent.session();
+        let session = session.borrow();
+        let unheard = match &session.last_error {
+            Some(error) if is_unheard(&session) => Some(format!(
+                "no manager has a session with this node (if all have new addresses, `swarm join` \
+                 with one of them tells it): {error}"
+            )),
+            _ => None,
+        };
+        let expired = member
+            .identity
+            .validity()
+            .expired(SystemTime::now())
+            .then(|| {
+                "the certificate of this node has expired: if its clock is right, run `swarm \
+                 recover --certificates` on a manager"
+                    .to_owned()
+            });
+        expired.into_iter().chain(moved).chain(unheard).collect()
+    }
+
+    /// The gateway bridge, and the overlay networks that a task of this node is on.
+    pub async fn local_networks(&self) -> Vec<LocalNetwork> {
+        let Some(member) = &*self.member.read().await else {
+            return Vec::new();
+        };
+        local_networks(&member.agent, &member.identity.node_id()).await
+    }
+
+    /// What the registry says of an image now.
+    ///
+    /// # Errors
+    /// There is no such image, or no such registry.
+    pub async fn resolve_image(
+        &self,
+        image: &str,
+        auth: Option<&RegistryAuth>,
+    ) -> Result<(String, Vec<Platform>), RuntimeError> {
+        self.on.runtime.resolve(image, auth).await
+    }
+
+    /// Starts a process in the container of a task of this node.
+    ///
+    /// # Errors
+    /// There is no such task here, or the process cannot be started.
+    pub async fn exec(&self, task: &str, config: ExecConfig) -> Result<ExecSession, Status> {
+        let member = self.member.read().await;
+        let agent = &member.as_ref().ok_or_else(outside)?.agent;
+        agent
+            .exec(task, config)
+            .await
+            .map_err(|error| agent_status(&error))
+    }
+
+    /// The output of a task of this node.
+    ///
+    /// # Errors
+    /// There is no such task here.
+    pub async fn logs(&self, task: &str, options: LogOptions) -> Result<LogStream, Status> {
+        let member = self.member.read().await;
+        let agent = &member.as_ref().ok_or_else(outside)?.agent;
+        agent
+            .logs(task, options)
+            .await
+            .map_err(|error| agent_status(&error))
+    }
+}
+
+/// The gateway bridge with its own ID, then the overlay networks that exist here now. The bridge is the
+/// node's before the first task needs it; only then it gets a subnet, one that no network has.
+async fn local_networks(agent: &Agent, node: &NodeId) -> Vec<LocalNetwork> {
+    let mut networks = vec![LocalNetwork {
+        id: gateway_id(node),
+        name: GATEWAY_BRIDGE.to_owned(),
+        driver: "bridge".to_owned(),
+        scope: "local".to_owned(),
+        subnets: agent.gateway_subnet().into_iter().collect(),
+        ..LocalNetwork::default()
+    }];
+    for network in agent.held_networks().await.into_values() {
+        let spec = network.spec.clone().unwrap_or_default();
+        let pools = network
+            .subnets
+            .iter()
+            .filter_map(|subnet| subnet.pool.as_ref());
+        networks.push(LocalNetwork {
+            id: network.id.clone(),
+            name: spec.annotations.unwrap_or_default().name,
+            driver: spec.driver,
+            scope: "swarm".to_owned(),
+            subnets: pools.map(|pool| pool.subnet.clone()).collect(),
+            internal: spec.internal,
+            network: Some(network),
+        });
+    }
+    networks
+}
+
+/// The node's own bridge has an ID of the node's own: the same one for as long as the node is a member.
+fn gateway_id(node: &NodeId) -> String {
+    let digest = Sha256::digest(format!("{GATEWAY_BRIDGE} {node}"));
+    swarm_proto::id::encode(u128::from_be_bytes(
+        digest[..16].try_into().expect("a SHA-256 has 32 bytes"),
+    ))
+}
+
+fn agent_status(error: &AgentError) -> Status {
+    match error {
+        AgentError::Runtime(error) => runtime_status(error),
+        AgentError::NoSuchTask(_) => Status::not_found(error.to_string()),
+        AgentError::Ambiguous(_) | AgentError::SeveralTasks { .. } => {
+            Status::invalid_argument(error.to_string())
+        }
+        AgentError::NotRunning { .. } | AgentError::NeverRan { .. } => {
+            Status::failed_precondition(error.to_string())
+        }
+        AgentError::Stopped => Status::unavailable(error.to_string()),
+        AgentError::Local(_) | AgentError::Network(_) => Status::internal(error.to_string()),
+    }
+}

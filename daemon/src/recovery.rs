@@ -1,0 +1,160 @@
+//! The `Recovery` service. Translates between the wire and [`Node`]; what it begins goes on if its client goes.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use swarm_identity::backup::{self, BackupKey};
+use swarm_identity::person_of;
+use swarm_manager::adoption::GATHERING;
+use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
+use swarm_proto::v1::{
+    AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
+    RecoverRequest, Recovered, RestoreRequest, SurveyResponse, UnlockRequest,
+};
+use swarm_store::{Consensus as _, State};
+use tokio::task::spawn_blocking;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::local::finish;
+use crate::node::{Node, failed};
+use crate::survivor::{counts, objection};
+
+/// Bytes of a backup in one message,
+const CHUNK: usize = 256 << 10;
+/// and in all: as of a snapshot that managers send each other.
+const BACKUP_MAX: usize = 2 << 30;
+
+pub(crate) struct Service(Arc<Node>);
+
+pub(crate) fn service(node: &Arc<Node>) -> RecoveryServer<Service> {
+    RecoveryServer::new(Service(Arc::clone(node)))
+}
+
+impl Service {
+    /// Logs who has asked: none of this goes through the cluster's log.
+    fn asked<T>(&self, what: &str, request: Request<T>) -> (Arc<Node>, T) {
+        person_of(&request).log(what);
+        (Arc::clone(&self.0), request.into_inner())
+    }
+}
+
+fn invalid(error: impl ToString) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+#[tonic::async_trait]
+impl Recovery for Service {
+    type BackupStream = BoxStream<'static, Result<BackupChunk, Status>>;
+
+    async fn backup(
+        &self,
+        request: Request<BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        let (node, request) = self.asked("backup", request);
+        let raft = node.raft().await?;
+        let (state, mut warning) = match raft.read().await {
+            Ok(state) => (state, String::new()),
+            Err(error) => (
+                raft.store().state(),
+                format!("this is what one manager has, and others may have more: {error}"),
+            ),
+        };
+        if state.is_gathering() {
+            return Err(Status::failed_precondition(GATHERING));
+        }
+        let sealed = spawn_blocking(move || {
+            BackupKey::new(&request.passphrase).map(|key| key.seal(&state.encode()))
+        });
+        let file = bytes::Bytes::from(sealed.await.map_err(failed)?.map_err(invalid)?);
+        let chunks = file.chunks(CHUNK).map(|part| {
+            Ok(BackupChunk {
+                data: file.slice_ref(part),
+                warning: std::mem::take(&mut warning),
+            })
+        });
+        Ok(Response::new(
+            stream::iter(chunks.collect::<Vec<_>>()).boxed(),
+        ))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<Streaming<RestoreRequest>>,
+    ) -> Result<Response<Recovered>, Status> {
+        let (node, mut messages) = self.asked("restore", request);
+        let first = messages.message().await?.unwrap_or_default();
+        let (mut file, passphrase) = (first.data.to_vec(), first.passphrase.clone());
+        while let Some(next) = messages.message().await? {
+            file.extend_from_slice(&next.data);
+            if file.len() > BACKUP_MAX {
+                return Err(invalid("no backup has more than 2 GiB"));
+            }
+        }
+        let opened = spawn_blocking(move || {
+            State::decode(&backup::open(&file, &passphrase).map_err(invalid)?).map_err(invalid)
+        });
+        let state = opened.await.map_err(failed)??;
+        if first.dry_run {
+            let nodes = state
+                .nodes()
+                .map(|node| node.hostname().to_owned())
+                .collect();
+            return Ok(Response::new(Recovered {
+                objects: counts(&state),
+                nodes,
+                ..Recovered::default()
+            }));
+        }
+        finish(async move { node.restore(state, first).await }).await
+    }
+
+    async fn survey(&self, _: Request<Nothing>) -> Result<Response<SurveyResponse>, Status> {
+        let replicas = self.0.survey().await?;
+        Ok(Response::new(SurveyResponse {
+            objection: objection(&replicas).unwrap_or_default(),
+            replicas,
+        }))
+    }
+
+    async fn recover(
+        &self,
+        request: Request<RecoverRequest>,
+    ) -> Result<Response<Recovered>, Status> {
+        let (node, request) = self.asked("recover", request);
+        finish(async move { node.recover(request).await }).await
+    }
+
+    async fn gather(&self, request: Request<NodeAddresses>) -> Result<Response<Recovered>, Status> {
+        let (node, request) = self.asked("gather", request);
+        finish(async move { node.gather(request).await }).await
+    }
+
+    async fn accept(&self, request: Request<AcceptRequest>) -> Result<Response<Adopted>, Status> {
+        let (node, request) = self.asked("accept", request);
+        finish(async move { node.accept(request).await }).await
+    }
+
+    async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<Adopted>, Status> {
+        let (node, request) = self.asked("adopt", request);
+        finish(async move { node.adopt(request).await }).await
+    }
+
+    async fn renew_expired(&self, request: Request<Nothing>) -> Result<Response<Nothing>, Status> {
+        let (node, request) = self.asked("renew expired", request);
+        finish(async move { node.renew_expired().await.map(|()| request) }).await
+    }
+
+    async fn set_addresses(
+        &self,
+        request: Request<NodeAddresses>,
+    ) -> Result<Response<NodeAddresses>, Status> {
+        let (node, request) = self.asked("set addresses", request);
+        finish(async move { node.set_addresses(request).await }).await
+    }
+
+    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<Nothing>, Status> {
+        let (node, request) = self.asked("unlock", request);
+        finish(async move { node.unlock(&request.key).await.map(|()| Nothing {}) }).await
+    }
+}

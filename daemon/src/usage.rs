@@ -1,0 +1,48 @@
+//! Tells the managers what the containers of this node use.
+
+use std::sync::Arc;
+
+use swarm_agent::containers::Containers;
+use swarm_agent::meter::Meter;
+use swarm_proto::defaults::USAGE_INTERVAL;
+use swarm_proto::v1::UsageReport;
+use swarm_proto::v1::tasks_client::TasksClient;
+
+use crate::node::Node;
+
+/// Never ends by itself. A report that fails is not sent again: the next one says more.
+pub async fn report(node: Arc<Node>, containers: Containers) {
+    let mut meter = Meter::default();
+    let mut count_requests = Vec::new();
+    // To the manager of a session, for as long as that lasts.
+    let mut connected = None;
+    loop {
+        tokio::time::sleep(USAGE_INTERVAL).await;
+        let Some((identity, session)) =
+            node.look(|member| (Arc::clone(&member.identity), member.agent.session()))
+        else {
+            continue;
+        };
+        let (id, addr) = {
+            let session = session.borrow();
+            (session.session_id.clone(), session.manager.clone())
+        };
+        connected = connected
+            .filter(|(of, _)| *of == id)
+            .or_else(|| Some((id, TasksClient::new(identity.channel(&addr?).ok()?))));
+        let usage = meter.read(&containers, &count_requests).await;
+        let Some((_, client)) = &mut connected else {
+            continue;
+        };
+        match client
+            .report_usage(UsageReport {
+                usage,
+                ..UsageReport::default()
+            })
+            .await
+        {
+            Ok(answer) => count_requests = answer.into_inner().count_requests,
+            Err(status) => tracing::debug!(%status, "what the containers use is not reported"),
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! How a node shows who it is when TLS no longer takes its certificate: it signs its request with the old key.
+
+use rcgen::{KeyPair, SigningKey as _};
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use swarm_proto::v1::IssueCertificateRequest;
+
+use crate::ca::CaError;
+use crate::cert::{self, CertError, Leaf};
+use crate::identity::KeyMaterial;
+
+/// Adds the proof to a request that has its `csr_pem`.
+pub(crate) fn prove(
+    request: &mut IssueCertificateRequest,
+    old: &KeyMaterial,
+) -> Result<(), CaError> {
+    let key = KeyPair::from_pem(&old.key_pem).map_err(CaError::Sign)?;
+    request.signature = key.sign(&request.csr_pem).map_err(CaError::Sign)?.into();
+    request.expired_chain_pem = old.chain_pem.clone().into();
+    Ok(())
+}
+
+/// The certificate of whoever has made the request.
+///
+/// # Errors
+/// It is not of this root, or the request was not signed with its key.
+pub fn holder(request: &IssueCertificateRequest, root_pem: &str) -> Result<Leaf, CertError> {
+    cert::verify(&request.expired_chain_pem, root_pem)?;
+    let der = &cert::chain_from_pem(&request.expired_chain_pem)?[0];
+    UnparsedPublicKey::new(
+        &ECDSA_P256_SHA256_ASN1,
+        &cert::parse(der)?.public_key().subject_public_key.data,
+    )
+    .verify(&request.csr_pem, &request.signature)
+    .map_err(|_| CertError::NotOurs("the request is not signed with its key".to_owned()))?;
+    Leaf::from_der(der)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use swarm_proto::v1::NodeRole;
+
+    use super::*;
+    use crate::{NewKey, PeerIdentity, RootCa};
+
+    #[test]
+    fn only_the_holder_of_the_key_is_taken_for_the_node() {
+        let long_ago = SystemTime::now() - Duration::from_secs(1_000_000);
+        let (root, key) = (
+            RootCa::create(long_ago).unwrap(),
+            NewKey::generate().unwrap(),
+        );
+        let node = PeerIdentity {
+            node_id: "n".into(),
+            role: NodeRole::Worker,
+            cluster_id: "c".into(),
+            as_of: 7,
+        };
+        let old = KeyMaterial {
+            chain_pem: root
+                .sign(key.csr_pem.as_bytes(), &node, Duration::ZERO, long_ago)
+                .unwrap(),
+            key_pem: key.key_pem.into(),
+            root_pem: root.cert_pem().to_owned(),
+        };
+        let mut request = IssueCertificateRequest {
+            csr_pem: "mine".into(),
+            ..Default::default()
+        };
+        prove(&mut request, &old).unwrap();
+        assert_eq!(holder(&request, root.cert_pem()).unwrap().identity, node);
+        assert!(holder(&request, RootCa::create(long_ago).unwrap().cert_pem()).is_err());
+        request.csr_pem = "a thief's".into();
+        assert!(holder(&request, root.cert_pem()).is_err());
+    }
+}

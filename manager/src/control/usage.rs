@@ -1,0 +1,108 @@
+//! What nodes have measured, and the moves that even it out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_proto::level;
+use swarm_proto::v1::{
+    RebalanceRequest, RebalanceResponse, ReportUsageResponse, ServiceUsage, StoreAction,
+    UsageReport, store_action,
+};
+use tonic::Status;
+
+use super::Control;
+use crate::scheduler::rebalance;
+
+/// A measurement is written when it differs by a tenth from the last, and by so much: processors, memory, requests.
+/// So a cluster at rest writes nothing.
+const NOTABLE: [u64; 3] = [20_000_000, 4 << 20, 1];
+/// Moves of one request.
+const BUDGET_MAX: u32 = 1000;
+
+fn is_news(old: &BTreeMap<String, ServiceUsage>, new: &BTreeMap<String, ServiceUsage>) -> bool {
+    old.keys().chain(new.keys()).any(|service| {
+        let [old, new] = [old, new].map(|all| all.get(service).copied().unwrap_or_default());
+        let [before, now] = [old, new].map(|used| used.sum.unwrap_or_default().parts());
+        old.containers != new.containers
+            || (0..NOTABLE.len())
+                .any(|at| before[at].abs_diff(now[at]) >= NOTABLE[at].max(before[at] / 10))
+    })
+}
+
+impl Control {
+    pub(super) async fn take_usage(
+        &self,
+        mut report: UsageReport,
+    ) -> Result<ReportUsageResponse, Status> {
+        let state = self.consensus.store().state();
+        // A node speaks for its own tasks only.
+        let own: BTreeSet<&str> = state
+            .tasks_on_node(&report.node_id)
+            .map(|task| task.service_id.as_str())
+            .collect();
+        report
+            .usage
+            .retain(|service, _| service.is_empty() || own.contains(service.as_str()));
+        if state
+            .node(&report.node_id)
+            .is_some_and(|node| is_news(&node.usage, &report.usage))
+            && state.feature_level() >= level::OPERATIONS
+        {
+            let action = Some(store_action::Action::Usage(report));
+            self.write(vec![StoreAction { action }]).await?;
+        }
+        let requests = |id: &str| {
+            Some(
+                state
+                    .service(id)?
+                    .spec
+                    .as_ref()?
+                    .autoscale()?
+                    .target?
+                    .requests,
+            )
+        };
+        let counted = own.into_iter().filter(|id| requests(id) > Some(0));
+        Ok(ReportUsageResponse {
+            count_requests: counted.map(str::to_owned).collect(),
+        })
+    }
+
+    pub(super) async fn rebalance(
+        &self,
+        request: RebalanceRequest,
+    ) -> Result<RebalanceResponse, Status> {
+        if !(1..=BUDGET_MAX).contains(&request.budget) {
+            return Err(Status::invalid_argument(format!(
+                "the budget must be 1 to {BUDGET_MAX} moves"
+            )));
+        }
+        let state = self.state().await?;
+        let moves = rebalance::plan(&state, request.budget as usize, (self.clock)());
+        if !request.dry_run && !moves.is_empty() {
+            self.write(rebalance::actions(&state, &moves)).await?;
+        }
+        Ok(RebalanceResponse { moves })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::Usage;
+
+    use super::*;
+
+    #[test]
+    fn small_changes_are_not_written() {
+        let used = |millis: u64| {
+            let sum = Some(Usage {
+                nano_cpus: millis * 1_000_000,
+                ..Usage::default()
+            });
+            BTreeMap::from([("web".to_owned(), ServiceUsage { containers: 1, sum })])
+        };
+        assert!(!is_news(&used(1), &used(15)));
+        assert!(!is_news(&used(1000), &used(1090)));
+        assert!(is_news(&used(1000), &used(1100)));
+        assert!(is_news(&used(0), &BTreeMap::new()));
+    }
+}

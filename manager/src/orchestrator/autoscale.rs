@@ -1,0 +1,128 @@
+//! Sets the number of replicas by what the tasks use. [`Autoscaler`] is pure; [`run`] is the leader's loop.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use swarm_proto::defaults::USAGE_INTERVAL;
+use swarm_proto::v1::{Autoscale, Service, ServiceSpec, ServiceUsage, Usage, object};
+use swarm_store::State;
+use tokio::time::Instant;
+
+use super::view::{is_live, is_lost, update};
+use crate::clock::span;
+use crate::leader::{ActionGroup, LoopContext};
+use crate::timing::SCALE_DOWN_DELAY;
+
+/// Without a target, a task is to use so many hundredths of the processors that it has.
+const CPU_PERCENT: u64 = 70;
+const ONE_CORE: u64 = 1_000_000_000;
+
+/// What one task is to use.
+fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
+    range
+        .target
+        .filter(|given| *given != Usage::default())
+        .unwrap_or_else(|| {
+            let resources = spec
+                .task
+                .as_ref()
+                .and_then(|task| task.resources)
+                .unwrap_or_default();
+            let given = [resources.limits, resources.reservations]
+                .into_iter()
+                .flatten();
+            let has = given
+                .filter_map(|given| u64::try_from(given.nano_cpus).ok())
+                .find(|cpus| *cpus > 0);
+            Usage {
+                nano_cpus: has.unwrap_or(ONE_CORE) / 100 * CPU_PERCENT,
+                ..Usage::default()
+            }
+        })
+}
+
+/// How many tasks it takes that none is above its target; a tenth above is no reason for more. Of the `placed` tasks, those
+/// that are not measured are taken to be needed.
+fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 {
+    let parts = used
+        .sum
+        .unwrap_or_default()
+        .parts()
+        .into_iter()
+        .zip(target.parts());
+    let each = parts
+        .filter(|(_, target)| *target > 0)
+        .map(|(sum, target)| {
+            let needed = sum.div_ceil(target);
+            let is_bearable = (sum - sum / 11).div_ceil(target) <= replicas;
+            if is_bearable {
+                needed.min(replicas)
+            } else {
+                needed
+            }
+        });
+    let needed = each.max().unwrap_or(0);
+    needed
+        .saturating_add(placed.saturating_sub(used.containers.into()))
+        .min(replicas)
+        .max(needed)
+}
+
+/// Remembers what each service has needed of late. A new leader remembers nothing, and so waits anew before it scales down.
+#[derive(Debug, Default)]
+pub(crate) struct Autoscaler(BTreeMap<String, VecDeque<(Duration, u64)>>);
+
+impl Autoscaler {
+    /// Gives each service the most that it has needed within its delay. `now` is any time that only passes.
+    pub(crate) fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
+        let mut before = std::mem::take(&mut self.0);
+        let changes = state.services().filter_map(|service| {
+            let spec = service.spec.as_ref()?;
+            let (range, replicas) = (spec.autoscale()?, spec.replicated()?.replicas.unwrap_or(1));
+            let mut used = ServiceUsage::default();
+            for there in state
+                .nodes()
+                .filter(|node| !is_lost(node))
+                .filter_map(|node| node.usage.get(&service.id))
+            {
+                used.include(there);
+            }
+            let placed = state.tasks_of_service(&service.id).filter(|task| {
+                is_live(task) && state.node(&task.node_id).is_some_and(|node| !is_lost(node))
+            });
+            let needed = needed(used, target(spec, range), replicas, placed.count() as u64);
+            let delay = span(range.down_delay.as_ref(), SCALE_DOWN_DELAY);
+            let mut past = before
+                .remove(&service.id)
+                .unwrap_or_else(|| [(now, replicas)].into());
+            past.retain(|(at, count)| *at + delay > now && *count > needed);
+            past.push_back((now, needed));
+            let mut scaled = spec.clone();
+            scaled.replicate(past[0].1.min(replicas).max(needed), Some(range));
+            self.0.insert(service.id.clone(), past);
+            // Apply keeps the specs before.
+            (scaled.mode != spec.mode).then(|| Service {
+                spec: Some(scaled),
+                previous_spec: None,
+                history: Vec::new(),
+                ..Service::clone(service)
+            })
+        });
+        changes
+            .map(|service| vec![update(object::Object::Service(service))])
+            .collect()
+    }
+}
+
+/// Scales services until the term ends, as often as nodes measure. What is refused is decided again the next time.
+pub(crate) async fn run(context: LoopContext) {
+    let (mut autoscaler, begun) = (Autoscaler::default(), Instant::now());
+    let work = async {
+        loop {
+            tokio::time::sleep(USAGE_INTERVAL).await;
+            let groups = autoscaler.decide(&context.consensus.store().state(), begun.elapsed());
+            context.propose_groups(groups).await;
+        }
+    };
+    context.cancel.run_until_cancelled(work).await;
+}

@@ -1,0 +1,143 @@
+//! Gives a network another subnet from the cluster's pool before it is full. [`decide`] is pure; [`run`] is the leader's loop.
+
+use std::collections::BTreeSet;
+
+use swarm_proto::level;
+use swarm_proto::network::is_ipv6;
+use swarm_proto::v1::{Network, Node, SubnetState, Transaction, object};
+use swarm_store::{Event, State};
+
+use super::view::update;
+use crate::leader::{ActionGroup, Feed, LoopContext};
+use crate::timing::RETRY;
+
+/// Hundredths of its addresses in use at which a network grows: below the 80 at which people are warned.
+const GROWS_AT: u128 = 75;
+
+/// The update that makes a network larger, if it needs that and the pool has room. Where a person has chosen the addresses,
+/// a person chooses further ones.
+fn decide(state: &State, network: &Network) -> Option<ActionGroup> {
+    let is_from_pool = network.is(|spec| {
+        let mut given = spec.ipam.iter().flat_map(|ipam| &ipam.configs);
+        !spec.ingress && !spec.no_ipv4 && given.all(|pool| is_ipv6(&pool.subnet))
+    });
+    let (used, all) = is_from_pool.then(|| state.ipv4_usage(&network.id))?;
+    // An older agent would give its containers no route to the new subnet.
+    if used * 100 < all * GROWS_AT || state.node_older_than(level::NETWORKS).is_some() {
+        return None;
+    }
+    let mut larger = network.clone();
+    larger.subnets.push(SubnetState::default());
+    let trial = Transaction {
+        actions: vec![update(object::Object::Network(larger))],
+        ..Transaction::default()
+    };
+    state
+        .apply(state.index() + 1, &trial)
+        .is_ok()
+        .then_some(trial.actions)
+}
+
+fn all(state: &State) -> BTreeSet<String> {
+    state.networks().map(|network| network.id.clone()).collect()
+}
+
+/// Notes the networks that may have to grow after an event, or may be able to.
+fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
+    let level = |node: &Node| node.description.as_ref().map(|known| known.feature_level);
+    match event {
+        Event::Task {
+            old,
+            new: Some(task),
+        } if old.as_ref().is_none_or(|old| old.networks.is_empty()) => {
+            due.extend(task.networks.iter().map(|place| place.network_id.clone()));
+        }
+        Event::Service {
+            new: Some(service), ..
+        } => {
+            let vips = service
+                .endpoint
+                .iter()
+                .flat_map(|endpoint| &endpoint.virtual_ips);
+            due.extend(vips.map(|vip| vip.network_id.clone()));
+        }
+        Event::Network { old: Some(_), .. } => *due = all(state),
+        Event::Node {
+            old: Some(old),
+            new,
+        } if level(old).is_some_and(|had| had < level::NETWORKS)
+            && level(old) != new.as_deref().and_then(level) =>
+        {
+            *due = all(state)
+        }
+        _ => {}
+    }
+}
+
+/// Lets networks grow until the term ends.
+pub(crate) async fn run(context: LoopContext) {
+    let mut feed = Feed::new(&context);
+    let mut due = all(feed.state());
+    let work = async {
+        loop {
+            while let Some(id) = due.pop_first() {
+                let state = context.consensus.store().state();
+                if let Some(group) = state
+                    .network(&id)
+                    .and_then(|network| decide(&state, network))
+                    && let Err(error) = context.propose(group).await
+                {
+                    tracing::debug!(%error, "a network could not grow; trying again");
+                    tokio::time::sleep(RETRY).await;
+                    due.insert(id);
+                }
+            }
+            let Some(changes) = feed.next(&context).await else {
+                return;
+            };
+            for event in changes.iter().flat_map(|change| change.events.iter()) {
+                note(&mut due, feed.state(), event);
+            }
+        }
+    };
+    context.cancel.run_until_cancelled(work).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_store::testing::{create, network, task, transaction};
+
+    use super::*;
+
+    #[test]
+    fn a_network_from_the_pool_doubles_until_it_has_room_and_a_chosen_one_stays() {
+        let free = network("free", "free", "");
+        let networks = [free, network("chosen", "chosen", "10.200.0.0/29")].map(create);
+        let tasks = (0..610).map(|n| {
+            create(task(
+                &format!("t{n}"),
+                "",
+                &[if n < 600 { "free" } else { "chosen" }],
+            ))
+        });
+        let mut state = State::default()
+            .apply(1, &transaction(networks.into_iter().chain(tasks)))
+            .unwrap()
+            .state;
+        assert_eq!(decide(&state, state.network("chosen").unwrap()), None);
+        while let Some(group) = decide(&state, state.network("free").unwrap()) {
+            state = state
+                .apply(state.index() + 1, &transaction(group))
+                .unwrap()
+                .state;
+        }
+        let subnets: Vec<String> = state
+            .network("free")
+            .unwrap()
+            .cidrs()
+            .map(|subnet| subnet.to_string())
+            .collect();
+        assert_eq!(subnets, ["10.0.0.0/24", "10.0.1.0/24", "10.0.2.0/23"]);
+        assert_eq!(state.address_usage("free"), (600, 1015));
+    }
+}

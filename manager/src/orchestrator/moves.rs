@@ -1,0 +1,100 @@
+//! Tasks that are on the wrong node: it is being drained, has too much to do, or is down.
+//!
+//! A task never moves itself. Its slot gets another one, as in an update, and no more slots at a time than in an update.
+
+use swarm_proto::v1::{Task, UpdateOrder, object};
+
+use super::dirty::{config, move_order};
+use super::silence::excused_until;
+use super::slot::{Pass, Slot};
+use super::update::{both, is_on_its_way};
+use super::view::{is_good, is_lost, update};
+
+/// Begins as many moves as the service can bear now.
+pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
+    if !slots.iter().any(|slot| slot.moves) {
+        return;
+    }
+    follow_tasks(pass);
+    // No replacement has worked: a task that was only to even out the nodes stays.
+    for slot in slots
+        .iter()
+        .filter(|slot| slot.moves && slot.clean.is_none() && !slot.touched)
+    {
+        if let Some(task) = slot
+            .dirty
+            .filter(|task| task.moving && pass.has_given_up(slot))
+        {
+            pass.decision.push(vec![update(object::Object::Task(Task {
+                moving: false,
+                spec: None,
+                ..Task::clone(task)
+            }))]);
+        }
+    }
+    let busy = match move_order(pass.service) {
+        UpdateOrder::StartFirst => slots.iter().filter(|slot| both(slot)).count(),
+        // Each replica that is missing counts, whatever the reason, and each that an update may stop.
+        UpdateOrder::StopFirst => slots
+            .iter()
+            .filter(|slot| {
+                is_on_its_way(slot) || !slot.may_start || (slot.dirty.is_some() && !slot.moves)
+            })
+            .count(),
+    };
+    let at_once = match usize::try_from(config(pass.service).parallelism) {
+        Ok(0) | Err(_) => usize::MAX,
+        Ok(limit) => limit.saturating_sub(busy),
+    };
+    let due = slots.iter().filter(|slot| {
+        slot.moves && slot.clean.is_none() && !slot.touched && !pass.has_given_up(slot)
+    });
+    for slot in due.take(at_once).collect::<Vec<_>>() {
+        pass.renew(slot);
+    }
+}
+
+/// Takes tasks that are kept on a node that is down out of balancing, and puts them back. Where no other task serves they
+/// stay in: the node may only have lost its managers.
+pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
+    let (state, now) = (pass.state, pass.now);
+    let excuse = |task: &Task| {
+        state
+            .node(&task.node_id)
+            .filter(|node| is_lost(node))
+            .map(|node| excused_until(node))
+    };
+    let others_serve = slots
+        .iter()
+        .flat_map(|slot| slot.clean.into_iter().chain(slot.dirty))
+        .any(|task| is_good(task) && excuse(task).is_none());
+    for task in slots
+        .iter()
+        .filter(|slot| !slot.touched)
+        .filter_map(|slot| slot.clean.or(slot.dirty))
+    {
+        let sidelined = match excuse(task) {
+            None => false,
+            Some(until) if until > now => {
+                pass.decision.wake(until);
+                false
+            }
+            Some(_) => {
+                follow_tasks(pass);
+                others_serve
+            }
+        };
+        if task.sidelined != sidelined {
+            pass.decision.push(vec![update(object::Object::Task(Task {
+                sidelined,
+                spec: None,
+                ..Task::clone(task)
+            }))]);
+        }
+    }
+}
+
+/// Has the service looked at again whenever one of its tasks comes forward.
+fn follow_tasks(pass: &mut Pass<'_>) {
+    pass.decision.waits_for.push(pass.service.name().to_owned());
+}

@@ -1,0 +1,72 @@
+//! For how long a task is waited for when its node is down. Pure.
+
+use std::time::Duration;
+
+use swarm_proto::defaults::STOP_GRACE;
+use swarm_proto::v1::{Node, NodeAvailability, SilenceAction, Task, TaskState};
+use swarm_store::State;
+
+use super::view::{availability, has_ended, is_live, is_lost};
+use crate::clock::{since_epoch, span};
+use crate::timing::STOP_MARGIN;
+
+/// Until when, since 1970, the node's silence is that of a planned restart.
+pub(crate) fn excused_until(node: &Node) -> Duration {
+    let until = node
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.excused_until.as_ref());
+    until.map_or(Duration::ZERO, since_epoch)
+}
+
+/// Until when, since 1970, a live task on a node that is down keeps its slot; [`Duration::MAX`] = for ever.
+/// `None` if it is no such task, or is not waited for.
+#[must_use]
+pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration> {
+    let node = state
+        .node(&task.node_id)
+        .filter(|node| is_lost(node) && is_live(task))?;
+    let until = runs_until(state, task)
+        .or_else(|| by_policy(state, node, task))
+        .unwrap_or_default()
+        .max(excused_until(node));
+    (until > now).then_some(until)
+}
+
+/// Until when, since 1970, a task may still run that its silent node stops by itself. Whatever is wanted of it: its node
+/// may not have heard that.
+pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
+    // Its node goes by the task's own spec, whatever the service says by now.
+    let own = task.spec.as_ref()?;
+    let after = own
+        .stops_after()
+        .filter(|_| task.state() >= TaskState::Assigned && !has_ended(task))?;
+    let since = down_since(state.node(&task.node_id).filter(|node| is_lost(node))?)?;
+    let grace = own
+        .container
+        .as_ref()
+        .and_then(|container| container.stop_grace_period.as_ref());
+    // Once for its connections, once for its program.
+    Some(since + after + 2 * span(grace, STOP_GRACE) + STOP_MARGIN)
+}
+
+/// No later than this it was found to be down.
+fn down_since(node: &Node) -> Option<Duration> {
+    node.meta.as_ref()?.updated_at.as_ref().map(since_epoch)
+}
+
+fn by_policy(state: &State, node: &Node, task: &Task) -> Option<Duration> {
+    let since = down_since(node).filter(|_| task.state() >= TaskState::Assigned)?;
+    let policy = state
+        .service(&task.service_id)?
+        .spec
+        .as_ref()?
+        .task
+        .as_ref()?
+        .silence?;
+    match policy.action() {
+        _ if availability(node) == NodeAvailability::Drain => None,
+        SilenceAction::Keep => Some(Duration::MAX),
+        SilenceAction::Replace | SilenceAction::Stop => Some(since + policy.delay()),
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds the tasks that the scheduler would put on a clearly better node now. [`plan`] is pure; [`run`] is the leader's loop.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use swarm_proto::ServiceId;
+use swarm_proto::defaults::USAGE_INTERVAL;
+use swarm_proto::names::task_short_name;
+use swarm_proto::v1::{Move, Service, StoreAction, Task, UpdateOrder, UpdateState, object};
+use swarm_store::State;
+use tokio::time::Instant;
+
+use super::filter::Needs;
+use super::load::STEP;
+use super::mirror::Scheduler;
+use crate::leader::LoopContext;
+use crate::orchestrator::move_order;
+use crate::orchestrator::view::{is_good, is_live, update};
+
+/// The tasks of a service that is at rest, has no volumes, and goes on serving while one of them is replaced.
+fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>> {
+    let spec = service.spec.as_ref()?;
+    let replicas = spec.replicated()?.replicas.unwrap_or(1);
+    let tasks: Vec<_> = state
+        .tasks_of_service(&service.id)
+        .filter(|task| is_live(task))
+        .collect();
+    let is_updated = service.update_status.iter().all(|status| {
+        matches!(
+            status.state(),
+            UpdateState::Completed | UpdateState::RollbackCompleted
+        )
+    });
+    let is_at_rest = is_updated
+        && tasks.len() as u64 == replicas
+        && tasks.iter().all(|task| is_good(task) && !task.moving);
+    let serves_on = move_order(service) == UpdateOrder::StartFirst
+        || (1..replicas).contains(&spec.update.map_or(1, |config| config.parallelism));
+    // What a task writes to its node would stay behind.
+    let mut mounts = spec
+        .task
+        .as_ref()?
+        .container
+        .iter()
+        .flat_map(|container| &container.mounts);
+    let has_data = Needs::of(tasks.first()?).has_volumes
+        || mounts.any(|mount| !mount.read_only && !mount.source.is_empty());
+    (is_at_rest && serves_on && !has_data).then_some(tasks)
+}
+
+/// Moves the task in the mirror if that makes the nodes more even.
+fn try_move(
+    mirror: &mut Scheduler,
+    task: &Arc<Task>,
+    needs: &Needs,
+    now: Duration,
+) -> Option<Move> {
+    let (service, from) = (
+        ServiceId::from(&task.service_id),
+        mirror.index(&task.node_id),
+    );
+    // Its replacement is placed while it still runs.
+    let to = mirror
+        .choose(&service, needs, 1, now)
+        .pop()
+        .filter(|to| *to != from)?;
+    let ((source, here), (target, there)) = (
+        mirror.node_with(from, &service),
+        mirror.node_with(to, &service),
+    );
+    let (old, new) = (
+        source.node.clone().filter(|_| source.closed.is_none())?,
+        target.node.clone()?,
+    );
+    let (weight, percent) = (
+        source.weight(),
+        [
+            source.load.percent(Some(&old)),
+            target.load.percent(Some(&new)),
+        ],
+    );
+    let (reason, margin) = if here > there + 1 {
+        (format!("{here} tasks of the service against {there}"), None)
+    } else if percent[0] > percent[1] {
+        // More than a measurement that wavers can make up.
+        (
+            format!("{} % in use against {} %", percent[0], percent[1]),
+            Some(STEP),
+        )
+    } else {
+        (
+            format!("{} tasks against {}", source.active, target.active),
+            Some(0),
+        )
+    };
+    mirror.task_changed(Some(task), None);
+    let would_return = mirror.choose(&service, needs, 1, now) == [from];
+    let [left, joined] = [from, to].map(|node| mirror.node_with(node, &service).0);
+    // An idle task takes no load off its node.
+    let relieves =
+        margin.is_none() || left.weight() + STEP <= weight || left.active > joined.active;
+    mirror.task_changed(
+        None,
+        Some(&Arc::new(Task {
+            node_id: new.id.clone(),
+            ..Task::clone(task)
+        })),
+    );
+    let (target, _) = mirror.node_with(to, &service);
+    let is_better = margin.is_none_or(|margin| target.weight() + margin < weight)
+        && !target.load.is_too_high(Some(&new));
+    if would_return || !relieves || !is_better {
+        mirror.task_changed(None, Some(task));
+        return None;
+    }
+    Some(Move {
+        task_id: task.id.clone(),
+        task: task_short_name(task),
+        from: old.hostname().to_owned(),
+        to: new.hostname().to_owned(),
+        reason,
+    })
+}
+
+/// At most `budget` moves, off the busiest nodes first. None takes a task to where it would be moved from again.
+pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
+    let mut mirror = Scheduler::new(state);
+    mirror.measure(state);
+    // The tasks of a service on one node are alike: if one stays, all do.
+    let mut groups: BTreeMap<(u32, &str), Vec<&Arc<Task>>> = BTreeMap::new();
+    for task in state
+        .services()
+        .filter_map(|service| movable(state, service))
+        .flatten()
+    {
+        groups
+            .entry((mirror.index(&task.node_id), &task.service_id))
+            .or_default()
+            .push(task);
+    }
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    let mut moves = Vec::new();
+    while !groups.is_empty() && moves.len() < budget {
+        groups.sort_by_key(|((node, service), tasks)| {
+            Reverse((tasks.len(), mirror.node_with(*node, service).0.weight()))
+        });
+        groups.retain_mut(|((_, service), tasks)| {
+            let Some(task) = tasks.pop().filter(|_| moves.len() < budget) else {
+                return false;
+            };
+            // Its replacement has the constraints of today.
+            let spec = state
+                .service(service)
+                .and_then(|service| service.spec.as_ref()?.task.clone());
+            let needs = Needs::of(&Task {
+                spec,
+                ..Task::clone(task)
+            });
+            try_move(&mut mirror, task, &needs, now)
+                .map(|found| moves.push(found))
+                .is_some()
+        });
+    }
+    moves
+}
+
+/// Marks the tasks. The orchestrator does the rest.
+pub(crate) fn actions(state: &State, moves: &[Move]) -> Vec<StoreAction> {
+    let tasks = moves.iter().filter_map(|found| state.task(&found.task_id));
+    tasks
+        .map(|task| {
+            update(object::Object::Task(Task {
+                moving: true,
+                spec: None,
+                ..Task::clone(task)
+            }))
+        })
+        .collect()
+}
+
+/// Moves one task at a time until the term ends, as often as the cluster's budget allows. A new leader waits first, so
+/// elections add nothing to the budget.
+pub(crate) async fn run(context: LoopContext) {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let mut last = Instant::now();
+    let work = async {
+        loop {
+            tokio::time::sleep(USAGE_INTERVAL).await;
+            let state = context.consensus.store().state();
+            let pause = state
+                .cluster()
+                .and_then(|cluster| HOUR.checked_div(cluster.spec.as_ref()?.rebalance_per_hour));
+            if pause.is_none_or(|pause| last.elapsed() < pause) {
+                continue;
+            }
+            last = Instant::now();
+            let moves = plan(&state, 1, context.now());
+            if let [found] = &moves[..]
+                && context.propose(actions(&state, &moves)).await.is_ok()
+            {
+                tracing::info!(
+                    task = found.task,
+                    from = found.from,
+                    to = found.to,
+                    reason = found.reason,
+                    "rebalancing"
+                );
+            }
+        }
+    };
+    context.cancel.run_until_cancelled(work).await;
+}

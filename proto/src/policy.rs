@@ -1,0 +1,158 @@
+//! Rules that say who may open connections to whom on a network: `FROM->TO[:PORT[-PORT][/udp]]`.
+//!
+//! FROM and TO are names of services, `container/NAME` for a person's own container, or `*`. A rule also lets FROM ping TO.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+
+use crate::names::is_container_name;
+use crate::v1::{NetworkPolicy, PortProtocol};
+
+/// Stands for everybody on the network.
+const ANYBODY: &str = "*";
+/// Before the name of a person's own container. Any node chooses such names, so they must not pass for a service's.
+pub const CONTAINER: &str = "container/";
+
+/// One rule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    from: String,
+    to: String,
+    /// `None`: all ports of all protocols.
+    pub ports: Option<(PortProtocol, RangeInclusive<u16>)>,
+}
+
+fn fits(pattern: &str, name: &str) -> bool {
+    pattern == ANYBODY || pattern.eq_ignore_ascii_case(name)
+}
+
+impl Rule {
+    /// It lets this one call.
+    #[must_use]
+    pub fn is_from(&self, name: &str) -> bool {
+        fits(&self.from, name)
+    }
+
+    /// It lets this one be called.
+    #[must_use]
+    pub fn is_to(&self, name: &str) -> bool {
+        fits(&self.to, name)
+    }
+
+    /// It opens this TCP port.
+    #[must_use]
+    pub fn opens(&self, port: u16) -> bool {
+        self.ports
+            .as_ref()
+            .is_none_or(|(protocol, ports)| *protocol == PortProtocol::Tcp && ports.contains(&port))
+    }
+
+    /// The services that it names.
+    pub fn services(&self) -> impl Iterator<Item = &str> {
+        let names = [self.from.as_str(), self.to.as_str()].into_iter();
+        names.filter(|name| *name != ANYBODY && !name.starts_with(CONTAINER))
+    }
+}
+
+fn ports(text: &str) -> Option<(PortProtocol, RangeInclusive<u16>)> {
+    let (range, protocol) = match text.split_once('/').unwrap_or((text, "tcp")) {
+        (range, "tcp") => (range, PortProtocol::Tcp),
+        (range, "udp") => (range, PortProtocol::Udp),
+        _ => return None,
+    };
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    (0 < first && first <= last).then_some((protocol, first..=last))
+}
+
+impl FromStr for Rule {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let sides = text.split_once("->").or_else(|| text.split_once('→'));
+        let (from, rest) =
+            sides.ok_or("write it as 'web->db:5432', in quotes: a shell takes > for itself")?;
+        let (to, ports) = match rest.trim().split_once(':') {
+            Some((to, text)) => (
+                to,
+                Some(
+                    ports(text)
+                        .ok_or("ports are 1 to 65535, as in :5432, :53/udp or :8000-8099")?,
+                ),
+            ),
+            None => (rest, None),
+        };
+        let name = |text: &str| {
+            let bare = text.strip_prefix(CONTAINER).unwrap_or(text);
+            let is_letter =
+                bare.len() == 1 && bare.bytes().all(|byte| byte.is_ascii_alphanumeric());
+            let good = text == ANYBODY || is_letter || is_container_name(bare);
+            good.then(|| text.to_owned())
+                .ok_or("each side is a service's name, container/NAME or *")
+        };
+        Ok(Self {
+            from: name(from.trim())?,
+            to: name(to.trim())?,
+            ports,
+        })
+    }
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}->{}", self.from, self.to)?;
+        let Some((protocol, ports)) = &self.ports else {
+            return Ok(());
+        };
+        write!(f, ":{}", ports.start())?;
+        if ports.end() != ports.start() {
+            write!(f, "-{}", ports.end())?;
+        }
+        match protocol {
+            PortProtocol::Tcp => Ok(()),
+            other => write!(f, "/{}", other.word()),
+        }
+    }
+}
+
+impl NetworkPolicy {
+    /// Its rules. One that cannot be read allows nothing.
+    pub fn rules(&self) -> impl Iterator<Item = Rule> {
+        self.allow.iter().filter_map(|text| text.parse().ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_are_read_and_written_in_one_form() {
+        for (given, written) in [
+            ("web->db:5432/tcp", "web->db:5432"),
+            ("a-b → c", "a-b->c"),
+            ("*->dns:53/udp", "*->dns:53/udp"),
+            ("container/my.tool->*:80-89", "container/my.tool->*:80-89"),
+        ] {
+            assert_eq!(given.parse::<Rule>().unwrap().to_string(), written);
+        }
+        for bad in [
+            "web-",
+            "->db",
+            "a->b:0",
+            "a->b:9-1",
+            "a->b:1/sctp",
+            "a->b->c",
+            "a->b:",
+        ] {
+            assert!(bad.parse::<Rule>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_container_does_not_pass_for_a_service() {
+        let rule: Rule = "web->db:53/udp".parse().unwrap();
+        assert!(rule.is_from("web") && !rule.is_from("container/web") && !rule.opens(53));
+    }
+}

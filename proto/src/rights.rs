@@ -1,0 +1,52 @@
+//! What a person may do.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::v1::{PersonRole, Rights};
+
+impl PersonRole {
+    /// As people write it.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Admin => "admin",
+            Self::Deploy => "deploy",
+            Self::Read => "read",
+        }
+    }
+}
+
+impl Rights {
+    /// Whether they include all that `role` may. A role that this build does not know includes nothing.
+    #[must_use]
+    pub fn include(&self, role: PersonRole) -> bool {
+        (0..=role as i32).contains(&self.role)
+    }
+
+    /// Whether they are for objects with certain labels only.
+    #[must_use]
+    pub fn are_limited(&self) -> bool {
+        !self.labels.is_empty()
+    }
+
+    /// Whether an object with these labels is within the limits.
+    #[must_use]
+    pub fn cover(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels
+            .iter()
+            .all(|(key, value)| labels.get(key) == Some(value))
+    }
+}
+
+/// "deploy, limited to team=shop"
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.role().word())?;
+        for (at, (key, value)) in self.labels.iter().enumerate() {
+            let before = if at == 0 { ", limited to" } else { " and" };
+            write!(f, "{before} {key}={value}")?;
+        }
+        Ok(())
+    }
+}

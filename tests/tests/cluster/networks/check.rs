@@ -1,0 +1,163 @@
+//! Faults of a network, made on purpose: each is named.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use swarm_tests::cluster::Cluster;
+
+use super::{Steps as _, firewall, signal_helper};
+
+const CHECK: &str = "net check web → db:80";
+
+fn web_and_db(flags: &str) -> Result<Cluster> {
+    let cluster = Cluster::up(2, 1)?;
+    cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
+    cluster.typed(&format!("network create --subnet 10.77.0.0/24 {flags} net"))?;
+    cluster.server("web", "h1", "--network net")?;
+    cluster.server("db", "h2", "--network net")?;
+    cluster.says(CHECK, "All is well")?;
+    Ok(cluster)
+}
+
+/// The first line of one check begins with the hop, and has the cause.
+fn named(cluster: &Cluster, hop: &str, cause: &str) -> Result<()> {
+    let told = cluster.says(CHECK, "")?;
+    let first = told.lines().next().unwrap_or_default();
+    ensure!(
+        first.starts_with(hop) && first.contains(cause),
+        "not {hop}, {cause}:\n{told}"
+    );
+    Ok(())
+}
+
+#[test]
+fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
+    let cluster = web_and_db("")?;
+    cluster.server("thief", "h1", "--network net")?;
+    cluster.refuses("net check web db:82", "nothing listens at port 82")?;
+    for (service, fault, undo, hop, cause) in [
+        (
+            "thief",
+            "ip address add 10.77.0.5 dev eth0",
+            "ip address del 10.77.0.5/32 dev eth0",
+            "address on h1",
+            "thief.1 has taken the address 10.77.0.5",
+        ),
+        (
+            "web",
+            "ip neighbour replace 10.77.0.5 lladdr 02:00:00:00:00:01 dev eth0",
+            "ip neighbour del 10.77.0.5 dev eth0",
+            "address on h1",
+            "somebody else has answered",
+        ),
+        (
+            "web",
+            "ip route add 10.77.0.5 dev eth1",
+            "ip route del 10.77.0.5",
+            "route on h1",
+            "another link",
+        ),
+        (
+            "db",
+            "ip route add blackhole 10.77.0.0/25",
+            "ip route del 10.77.0.0/25",
+            "route on h2",
+            "db.1 has no route",
+        ),
+        (
+            "db",
+            "ip address flush eth0",
+            "ip address add 10.77.0.5/24 dev eth0",
+            "address on h2",
+            "lost its address",
+        ),
+        (
+            "db",
+            "ip link set eth0 down",
+            "ip link set eth0 up",
+            "link on h2",
+            "is down",
+        ),
+        (
+            "db",
+            "iptables-nft -A INPUT -p tcp -j DROP",
+            "iptables-nft -F",
+            "probe on h1",
+            "answers a ping, and no connection",
+        ),
+    ] {
+        cluster.inside(service, fault)?;
+        named(&cluster, &format!("Broken at {hop}"), cause)?;
+        cluster.inside(service, undo)?;
+        cluster.says(CHECK, "All is well")?;
+    }
+    for (fault, cause) in [
+        (
+            "bridge fdb del 02:42:0a:4d:00:05 dev vx001000 self",
+            "entry (FDB) of 10.77.0.5 was missing",
+        ),
+        ("ip link set vx001000 down", "vx001000 was down"),
+        ("ip link del vx001000", "vx001000 was removed"),
+    ] {
+        cluster.host_sh(
+            "h1",
+            &format!("nsenter --net=$(echo /run/swarm/netns/net-*) {fault}"),
+        )?;
+        // Without anybody asking.
+        cluster.says("status", cause)?;
+        ensure!(cluster.typed(CHECK)?.contains(cause));
+    }
+    cluster.inside("web", "nft flush ruleset")?;
+    cluster.says(CHECK, "Mended at balancer on h1")?;
+    signal_helper(&cluster, "h1", "names", "STOP")?;
+    named(&cluster, "Broken at name on h1", "does not answer")?;
+    cluster.reaches("web", "db")
+}
+
+#[test]
+fn a_path_that_is_broken_is_in_the_status_within_ten_seconds() -> Result<()> {
+    let cluster = web_and_db("")?;
+    firewall(&cluster, "h2", "udp dport 4789")?;
+    let begin = Instant::now();
+    let told = cluster.says("status", "does not answer at UDP port 4789")?;
+    ensure!(
+        begin.elapsed() < Duration::from_secs(10),
+        "after {:?}",
+        begin.elapsed()
+    );
+    ensure!(told.contains("through every firewall"), "{told}");
+    named(&cluster, "Broken at path", "UDP port 4789")?;
+    firewall(&cluster, "h2", "")?;
+    cluster.says("net check", "All is well")?;
+    cluster.typed("status")?;
+    // The agent's connection still has its way.
+    cluster.host_sh("h1", "ip route add 172.30.99.0/24 dev eth0 table 7 && ip rule add ipproto tcp table 7 && ip route add blackhole 172.30.99.2")?;
+    named(&cluster, "Broken at route on h1", "no route to h2")
+}
+
+#[test]
+fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
+    for (flags, overhead) in [("", 50), ("--opt encrypted", 110)] {
+        let cluster = web_and_db(flags)?;
+        // WireGuard fills its packets up to 16 bytes.
+        let passes = 1340;
+        firewall(
+            &cluster,
+            "h2",
+            &format!("meta l4proto udp ip length gt {passes}"),
+        )?;
+        let mtu = passes - overhead;
+        cluster.says(
+            CHECK,
+            &format!("Mended at mtu on h1: packets of more than {mtu} bytes"),
+        )?;
+        cluster.inside(
+            "web",
+            &format!("ip route | grep 'mtu {mtu}'; ping -c 1 -w 10 -s 1300 10.77.0.5"),
+        )?;
+        firewall(&cluster, "h2", "")?;
+        cluster.says(CHECK, "All is well")?;
+        cluster.inside("web", "! ip route | grep mtu")?;
+    }
+    Ok(())
+}
