@@ -78,6 +78,13 @@ class Browser:
         self.do("Page.navigate", url=url)
         self.wait("document.readyState === 'complete' && location.href !== 'about:blank'")
 
+    def first_paint(self):
+        """Loads the page again without the cache. Returns the milliseconds until something of it is seen."""
+        before = self.eval("performance.timeOrigin")
+        self.do("Page.reload", ignoreCache=True)
+        painted = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime"
+        return self.until(lambda: self.eval(f"performance.timeOrigin !== {before} && {painted}"), "the page is painted")
+
     def type(self, text):
         for letter in text:
             self.do("Input.dispatchKeyEvent", type="char", text=letter)

@@ -1,6 +1,7 @@
 """Uses the page of a cluster as people do, on a host of the lab: page.py SERVICE IMAGE [FOLDER FOR PICTURES]."""
 
 import json
+import statistics
 import subprocess
 import sys
 import time
@@ -20,7 +21,7 @@ def main():
     with Browser() as page:
         page.open(link)
         page.wait("document.querySelector('.headline')?.textContent.includes('All is well')")
-        paint = page.eval("performance.getEntriesByName('first-contentful-paint')[0].startTime")
+        paint = statistics.median(page.first_paint() for _ in range(5))
         assert paint < 500, f"first paint after {paint} ms"
         assert page.wait(f"{tiles} === 3")
 

@@ -45,11 +45,15 @@ pub fn within<T: Send>(netns: &Path, inside: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// What a program prints that is run in that namespace, and whether it succeeded.
+/// Whether a program succeeds in that namespace, and what it prints. Its complaints count only if it fails: `ip` has some
+/// whenever another test makes a namespace.
 pub fn command(netns: &Path, command: &str) -> (bool, String) {
     within(netns, || {
         let output = Command::new("sh").args(["-c", command]).output().unwrap();
-        let text = [output.stdout, output.stderr].concat();
+        let mut text = output.stdout;
+        if !output.status.success() {
+            text.extend(output.stderr);
+        }
         (
             output.status.success(),
             String::from_utf8_lossy(&text).into_owned(),
