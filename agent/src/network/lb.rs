@@ -232,8 +232,11 @@ pub fn update(family: Family, old: &Balance, new: &Balance) -> Batch {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
     use proptest::prelude::*;
 
+    use super::super::host::route::Route;
     use super::*;
 
     fn addrs(subnet: u8) -> impl Strategy<Value = IpAddr> {
@@ -250,6 +253,38 @@ mod tests {
                 .prop_map(|set| set.into_iter().collect()),
             0..5,
         )
+    }
+
+    #[test]
+    fn a_new_connection_from_the_port_of_a_stale_one_is_not_forgotten() {
+        let test = || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("it needs root");
+            Route::open().unwrap().set_up(1).unwrap();
+            let [vip, old, new] = [1, 2, 3].map(|n| IpAddr::from([127, 0, n, 1]));
+            let (nft, other) = (Nft::open().unwrap(), Nft::open().unwrap());
+            let client = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            let call = |backend| {
+                let balance = Balance::from([(vip, vec![backend])]);
+                other.commit(install(Family::V4, &balance)).unwrap();
+                other.forget_connections(|_, _, _| true).unwrap();
+                client.send_to(b"?", (vip, 9)).unwrap();
+            };
+            call(old);
+            // Between the look at the old connection and its removal.
+            let stale = |_, _, answers| {
+                call(new);
+                answers == old
+            };
+            nft.forget_connections(stale).unwrap();
+            let left = RefCell::new(Vec::new());
+            let note = |_, _, answers| {
+                left.borrow_mut().push(answers);
+                false
+            };
+            nft.forget_connections(note).unwrap();
+            assert_eq!(left.take(), [new]);
+        };
+        std::thread::spawn(test).join().unwrap();
     }
 
     proptest! {

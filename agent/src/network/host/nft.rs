@@ -416,7 +416,7 @@ pub(crate) struct Flow<'a> {
     pub port: u16,
     /// and who answers.
     pub answers: IpAddr,
-    /// By which the kernel knows it.
+    /// The tuple of its answers. The one that it was opened with may be that of a new connection to somebody else a moment later.
     tuple: &'a [u8],
 }
 
@@ -437,7 +437,7 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
         destination: addr(original, 2)?,
         port: port.map_or(0, u16::from_be_bytes),
         answers: addr(answer, 1)?,
-        tuple: original,
+        tuple: answer,
     })
 }
 
@@ -591,7 +591,7 @@ impl Nft {
             let mut request = Request::default();
             request
                 .message(DELETE, ACK, &header(family.number(), 0))
-                .attr(ORIGINAL | 0x8000, &tuple);
+                .attr(ANSWER | 0x8000, &tuple);
             ignore_gone(self.socket.call(&request))?;
         }
         Ok(())
