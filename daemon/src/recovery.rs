@@ -5,7 +5,6 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use swarm_identity::backup::{self, BackupKey};
-use swarm_identity::person_of;
 use swarm_manager::adoption::GATHERING;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
 use swarm_proto::v1::{
@@ -32,9 +31,8 @@ pub(crate) fn service(node: &Arc<Node>) -> RecoveryServer<Service> {
 }
 
 impl Service {
-    /// Logs who has asked: none of this goes through the cluster's log.
-    fn asked<T>(&self, what: &str, request: Request<T>) -> (Arc<Node>, T) {
-        person_of(&request).log(what);
+    /// What a step owns that outlives its call.
+    fn owned<T>(&self, request: Request<T>) -> (Arc<Node>, T) {
         (Arc::clone(&self.0), request.into_inner())
     }
 }
@@ -51,7 +49,7 @@ impl Recovery for Service {
         &self,
         request: Request<BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let (node, request) = self.asked("backup", request);
+        let (node, request) = self.owned(request);
         let raft = node.raft().await?;
         let (state, mut warning) = match raft.read().await {
             Ok(state) => (state, String::new()),
@@ -82,7 +80,7 @@ impl Recovery for Service {
         &self,
         request: Request<Streaming<RestoreRequest>>,
     ) -> Result<Response<Recovered>, Status> {
-        let (node, mut messages) = self.asked("restore", request);
+        let (node, mut messages) = self.owned(request);
         let first = messages.message().await?.unwrap_or_default();
         let (mut file, passphrase) = (first.data.to_vec(), first.passphrase.clone());
         while let Some(next) = messages.message().await? {
@@ -121,27 +119,27 @@ impl Recovery for Service {
         &self,
         request: Request<RecoverRequest>,
     ) -> Result<Response<Recovered>, Status> {
-        let (node, request) = self.asked("recover", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.recover(request).await }).await
     }
 
     async fn gather(&self, request: Request<NodeAddresses>) -> Result<Response<Recovered>, Status> {
-        let (node, request) = self.asked("gather", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.gather(request).await }).await
     }
 
     async fn accept(&self, request: Request<AcceptRequest>) -> Result<Response<Adopted>, Status> {
-        let (node, request) = self.asked("accept", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.accept(request).await }).await
     }
 
     async fn adopt(&self, request: Request<AdoptRequest>) -> Result<Response<Adopted>, Status> {
-        let (node, request) = self.asked("adopt", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.adopt(request).await }).await
     }
 
     async fn renew_expired(&self, request: Request<Nothing>) -> Result<Response<Nothing>, Status> {
-        let (node, request) = self.asked("renew expired", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.renew_expired().await.map(|()| request) }).await
     }
 
@@ -149,12 +147,12 @@ impl Recovery for Service {
         &self,
         request: Request<NodeAddresses>,
     ) -> Result<Response<NodeAddresses>, Status> {
-        let (node, request) = self.asked("set addresses", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.set_addresses(request).await }).await
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<Nothing>, Status> {
-        let (node, request) = self.asked("unlock", request);
+        let (node, request) = self.owned(request);
         finish(async move { node.unlock(&request.key).await.map(|()| Nothing {}) }).await
     }
 }

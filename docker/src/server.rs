@@ -237,7 +237,7 @@ fn admitted(
         person.log(&format!("{what}: refused"));
         return Err(Refusal::new(StatusCode::FORBIDDEN, refusal));
     }
-    if !method.is_safe() {
+    if !method.is_safe() || route.need == Need::Admin {
         person.log(&what);
     }
     Ok(api.for_person(

@@ -282,6 +282,9 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
 ];
 
+/// Each call of a method for admins has a line in the node's log, but for these: programs ask them again and again.
+const POLLED: [&str; 2] = ["/swarm.v1.NodeLocal/CheckNode", "/swarm.v1.Upgrade/Probe"];
+
 /// Why a request is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -463,6 +466,9 @@ impl<S> Authorize<S> {
         {
             let method = path.rsplit('/').next().unwrap_or(path);
             person.check(need, method).map_err(Refusal::Denied)?;
+            if need == Admin && !POLLED.contains(&path) {
+                person.log(path);
+            }
         }
         authorize(path, &caller).map(|()| caller)
     }

@@ -54,6 +54,21 @@ pub enum Destination {
     Otlp(Otlp),
 }
 
+impl Destination {
+    /// Whether the node opens a file or socket of its own that the options name.
+    #[must_use]
+    pub fn names_a_file(&self) -> bool {
+        let Self::Syslog(syslog) = self else {
+            return false;
+        };
+        match &syslog.address {
+            SyslogAddress::Unix(_) => true,
+            SyslogAddress::Tls { ca, own, .. } => ca.is_some() || own.is_some(),
+            SyslogAddress::Local | SyslogAddress::Udp(_) | SyslogAddress::Tcp(_) => false,
+        }
+    }
+}
+
 /// A syslog server and how it is spoken to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Syslog {

@@ -13,7 +13,8 @@ use swarm_proto::network::Driver;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
-    Annotations, MountType, Object, ObjectKind, Rights, Service, StoreAction, TaskSpec,
+    Annotations, LogDriver, MountType, NetworkSpec, Object, ObjectKind, Rights, Service,
+    ServiceSpec, StoreAction, TaskSpec,
 };
 use swarm_store::{State, files_of, uses};
 use tonic::Status;
@@ -30,6 +31,11 @@ fn annotations(object: &Kind) -> Option<&Annotations> {
         Kind::Task(task) => task.service_annotations.as_deref(),
         _ => None,
     }
+}
+
+fn stack_of(object: &Object) -> Option<&str> {
+    let named = annotations(object.object.as_ref()?)?;
+    named.labels.get(STACK_LABEL).map(String::as_str)
 }
 
 /// Nodes, the cluster and its ingress network are everybody's.
@@ -100,13 +106,8 @@ pub(super) fn check(state: &State, person: &Person, actions: &[StoreAction]) -> 
 pub(super) fn check_stack(state: &State, person: &Person, stack: &str) -> Result<(), Status> {
     use ObjectKind::{Config, Network, Secret, Service};
     let rights = &person.rights;
-    let is_another = |object: Object| {
-        let named = object.object.as_ref().and_then(annotations);
-        named
-            .and_then(|named| named.labels.get(STACK_LABEL))
-            .is_some_and(|owner| owner == stack)
-            && !is_within(rights, &object)
-    };
+    let is_another =
+        |object: Object| stack_of(&object) == Some(stack) && !is_within(rights, &object);
     let mut objects = [Service, Network, Secret, Config]
         .into_iter()
         .flat_map(|kind| state.objects_of(kind));
@@ -129,7 +130,7 @@ struct Deployer<'a> {
     rights: &'a Rights,
 }
 
-fn for_admins(what: &str) -> Result<(), String> {
+fn for_admins<T>(what: &str) -> Result<T, String> {
     Err(format!("{what} needs the role admin"))
 }
 
@@ -143,21 +144,22 @@ impl Deployer<'_> {
                 Ok(())
             }
             Some(Action::Create(new) | Action::Update(new)) => {
-                self.may_touch(new.kind(), new.id())?;
+                let old = self.may_touch(new.kind(), new.id())?;
+                self.may_join_stack(new, old.as_ref())?;
                 self.may_write(new)
             }
             Some(Action::Remove(removed)) => removed
                 .r#ref
                 .iter()
-                .try_for_each(|old| self.may_touch(old.kind(), &old.id)),
+                .try_for_each(|old| self.may_touch(old.kind(), &old.id).map(drop)),
             // Its parts were checked when they were written.
             Some(Action::ApplyStaged(_)) => Ok(()),
             _ => for_admins("this change"),
         }
     }
 
-    /// What is there under this ID, if anything, may be changed, removed and used.
-    fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<(), String> {
+    /// What is there under this ID, if anything, may be changed, removed and used. Returns it.
+    fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<Option<Object>, String> {
         let old = match kind {
             ObjectKind::Network if self.state.ingress_network() == Some(id) => {
                 return for_admins("the ingress network");
@@ -169,7 +171,8 @@ impl Deployer<'_> {
             ObjectKind::StackRevision | ObjectKind::StagedPart => None,
             other => return for_admins(&format!("changing a {}", other.word())),
         };
-        old.map_or(Ok(()), |old| self.has_labels(&old))
+        old.iter().try_for_each(|old| self.has_labels(old))?;
+        Ok(old)
     }
 
     fn has_labels(&self, object: &Object) -> Result<(), String> {
@@ -198,6 +201,10 @@ impl Deployer<'_> {
             {
                 for_admins("a macvlan or ingress network")
             }
+            // Its nodes would answer for any address on their link.
+            Some(Kind::Network(network)) if network.is(NetworkSpec::is_routed) => {
+                for_admins("a network with routed addresses")
+            }
             Some(Kind::Service(service)) => {
                 self.has_labels(new).and_then(|()| self.may_run(service))
             }
@@ -208,16 +215,44 @@ impl Deployer<'_> {
         }
     }
 
+    /// Whoever deploys a stack fills and uses what has its label. So nobody may put that on objects of his own.
+    fn may_join_stack(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
+        let limits = &self.rights.labels;
+        let prefix = self.prefix();
+        match stack_of(new) {
+            Some(stack)
+                if !limits.contains_key(STACK_LABEL)
+                    && old.and_then(stack_of) != Some(stack)
+                    && !format!("{stack}_").starts_with(&prefix) =>
+            {
+                Err(format!(
+                    "stack {stack} must be called {}, or begin with {prefix}",
+                    prefix.trim_end_matches('_')
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// What the names of his volumes and stacks begin with: "shop_". Empty without limits.
+    fn prefix(&self) -> String {
+        let values = self.rights.labels.values();
+        values.map(|value| format!("{value}_")).collect()
+    }
+
     /// To change a secret or config is to change the services that use it: it may be their program.
     fn may_feed(&self, file: &Object) -> Result<(), String> {
-        let mut users = self
-            .state
-            .services()
-            .filter(|user| uses(user.spec.as_ref(), file.kind(), file.id()));
-        users.try_for_each(|user| {
-            self.may_touch(ObjectKind::Service, &user.id)?;
-            check_unprivileged(user)
-        })
+        let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
+        for user in self.state.services() {
+            if user.spec.iter().any(|spec| uses_it(&spec)) {
+                self.may_touch(ObjectKind::Service, &user.id)?;
+            }
+            // A rollback puts that one back, without asking anybody.
+            let before = user.history.last().and_then(|before| before.spec.as_ref());
+            let specs = user.spec.iter().chain(before);
+            specs.filter(uses_it).try_for_each(check_unprivileged)?;
+        }
+        Ok(())
     }
 
     /// What an admin has given a service, a deployer may scale. Another program in it would have it too.
@@ -228,7 +263,12 @@ impl Deployer<'_> {
         {
             return Ok(());
         }
-        check_unprivileged(service)?;
+        // The old one too: an update that fails on purpose would bring it back.
+        let mut specs = service
+            .spec
+            .iter()
+            .chain(old.and_then(|old| old.spec.as_ref()));
+        specs.try_for_each(check_unprivileged)?;
         let before = old.and_then(|old| task_of(old));
         let Some(task) = task_of(service).filter(|task| Some(*task) != before) else {
             return Ok(());
@@ -253,25 +293,15 @@ impl Deployer<'_> {
             }
         }
         // Volumes are the nodes', and have no labels here. Their names say whose they are.
-        let prefixes: Vec<String> = self
-            .rights
-            .labels
-            .values()
-            .map(|value| format!("{value}_"))
-            .collect();
+        let prefix = self.prefix();
         let mut mounts = task
             .container
             .iter()
             .flat_map(|container| &container.mounts);
-        match mounts.find(|mount| {
-            self.rights.are_limited()
-                && !mount.source.is_empty()
-                && !mount.source.starts_with(&prefixes.concat())
-        }) {
+        match mounts.find(|mount| !mount.source.is_empty() && !mount.source.starts_with(&prefix)) {
             Some(mount) => Err(format!(
-                "the name of volume {} must begin with {}",
-                mount.source,
-                prefixes.concat()
+                "the name of volume {} must begin with {prefix}",
+                mount.source
             )),
             None => Ok(()),
         }
@@ -282,8 +312,9 @@ fn task_of(service: &Service) -> Option<&TaskSpec> {
     service.spec.as_ref()?.task.as_deref()
 }
 
-fn check_unprivileged(service: &Service) -> Result<(), String> {
-    task_of(service)
+fn check_unprivileged(spec: &ServiceSpec) -> Result<(), String> {
+    spec.task
+        .as_deref()
         .and_then(right_over_node)
         .map_or(Ok(()), |right| {
             for_admins(&format!("a service with {right}"))
@@ -299,10 +330,7 @@ fn right_over_node(task: &TaskSpec) -> Option<&'static str> {
         }
     }
     let container = task.container.as_ref()?;
-    let mut options = task
-        .log_driver
-        .iter()
-        .flat_map(|driver| driver.options.values());
+    let mut destinations = task.log_driver.iter().flat_map(LogDriver::destination);
     [
         (!container.capability_add.is_empty(), "added capabilities"),
         (
@@ -320,7 +348,7 @@ fn right_over_node(task: &TaskSpec) -> Option<&'static str> {
             "options of a volume",
         ),
         (
-            options.any(|value| value.starts_with("unix") || value.starts_with('/')),
+            destinations.any(|destination| destination.names_a_file()),
             "a log option that names a file of the host",
         ),
     ]

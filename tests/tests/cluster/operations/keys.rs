@@ -242,15 +242,26 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
     let create = "service create -d --label team=shop";
     sh(&cluster, "h1", &format!("echo true | swarm config create --label team=shop script -
         swarm {create} --name mighty --cap-add SYS_ADMIN nginx
+        echo true | swarm config create --label team=shop former -
+        swarm {create} --name tamed --replicas 0 --config former --cap-add SYS_ADMIN nginx
+        swarm service update -d --config-rm former --cap-drop SYS_ADMIN tamed
         swarm {create} --name job --mode replicated-job --config script --cap-add SYS_ADMIN busybox sh /script"))?;
     sh(
         &cluster,
         "h1",
-        &dan("swarm service scale -d mighty=0; docker service scale -d mighty=1"),
+        &dan("swarm service scale -d mighty=0; docker service scale -d mighty=1
+            swarm secret create --label team=shop --label com.docker.stack.namespace=shop_eu shop_eu_key /etc/swarm/c.yml"),
     )?;
     for line in [
         "service update -d --publish-add 81:80 mighty",
+        "service update -d --cap-drop SYS_ADMIN mighty",
         "config update script /etc/swarm/c.yml",
+        "config update former /etc/swarm/c.yml",
+        "secret create --label team=shop --label com.docker.stack.namespace=infra infra_key /etc/swarm/c.yml",
+        "network create --label team=shop --ipv6 --subnet fd99::/64 -o com.docker.network.bridge.gateway_mode_ipv6=routed lan",
+        &format!(
+            "{create} --log-driver syslog --log-opt syslog-address=tcp+tls://127.0.0.1 --log-opt syslog-tls-ca-cert=etc/shadow nginx"
+        ),
         "stack deploy --dry-run -c /etc/swarm/c.yml blog",
         "join-token manager",
         "backup -",
@@ -276,6 +287,20 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
         "certificate of rita (read) issued",
     ] {
         ensure!(audit.contains(line), "{line}: {audit}");
+    }
+    // What changes nothing in the cluster is in the node's own log.
+    sh(
+        &cluster,
+        "h1",
+        "swarm exec bank.1 true; swarm join-token worker
+        docker cp $(docker ps -q --filter name=bank):/etc/hosts - >/dev/null",
+    )?;
+    let log = cluster.log("h1")?;
+    for what in ["NodeLocal/Exec", "Control/GetJoinTokens", "/archive"] {
+        let mut lines = log
+            .lines()
+            .filter(|line| line.contains("audit") && line.contains("root"));
+        ensure!(lines.any(|line| line.contains(what)), "{what}: {log}");
     }
     Ok(())
 }
