@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use swarm_proto::v1::InitRequest;
+use swarm_proto::v1::{InitRequest, NodeAddresses};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -43,10 +43,24 @@ pub struct Init {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long)]
     autolock: bool,
+    /// Go on with this manager alone, as `swarm recover --force` does
+    #[arg(long, conflicts_with_all = [
+        "data_path_port", "default_addr_pool", "default_addr_pool_mask_length", "availability",
+        "cert_expiry", "dispatcher_heartbeat", "autolock",
+    ])]
+    force_new_cluster: bool,
 }
 
 /// Makes this node the first manager of a new cluster.
 pub async fn run(flags: Init, daemon: &Daemon) -> Result {
+    if flags.force_new_cluster {
+        let addresses = NodeAddresses {
+            advertise_addr: flags.advertise_addr,
+            listen_addr: flags.listen_addr,
+            data_path_addr: flags.data_path_addr,
+        };
+        return crate::recovery::recover::begin_epoch(addresses, true, daemon).await;
+    }
     let span = |given: Option<Duration>| given.and_then(|span| span.try_into().ok());
     let request = InitRequest {
         advertise_addr: flags.advertise_addr,

@@ -159,9 +159,14 @@ format!("{}\nIf no manager is left: `swarm restore FILE`, or `swarm recover --fr
         "" => return Err("Nothing was changed; --yes goes on without the question.".into()),
         objection => return Err(objection.into()),
     }
+    begin_epoch(flags.addresses.into(), flags.force, daemon).await
+}
+
+/// Makes this manager the only one, without a question.
+pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon) -> Result {
     let request = RecoverRequest {
-        addresses: Some(flags.addresses.into()),
-        force: flags.force,
+        addresses: Some(addresses),
+        force,
     };
     let done = daemon.recovery().recover(request).await?.into_inner();
     output::line(&format!(

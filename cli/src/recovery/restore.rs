@@ -1,6 +1,6 @@
 //! `swarm restore`
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use swarm_proto::v1::RestoreRequest;
 
@@ -25,13 +25,17 @@ pub struct Restore {
     force: bool,
     #[command(flatten)]
     passphrase: Passphrase,
-    /// What `swarm backup` has written
+    /// What `swarm backup` has written, or "-" for standard input
     file: PathBuf,
 }
 
 pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
-    let file = std::fs::read(&flags.file)
-        .map_err(|error| format!("cannot read {}: {error}", flags.file.display()))?;
+    let file = std::fs::read(if flags.file == Path::new("-") {
+        Path::new("/dev/stdin")
+    } else {
+        &flags.file
+    })
+    .map_err(|error| format!("cannot read {}: {error}", flags.file.display()))?;
     let first = RestoreRequest {
         passphrase: flags.passphrase.get(false)?,
         addresses: Some(flags.addresses.into()),

@@ -68,7 +68,7 @@ impl Node {
     }
 
     /// A member's settings with new addresses, if any are given. Where it listened at its old address or port, it does at the new one.
-    fn moved(&self, known: &Settings, mut at: NodeAddresses) -> Result<Settings, Status> {
+    async fn moved(&self, known: &Settings, mut at: NodeAddresses) -> Result<Settings, Status> {
         if at.advertise_addr.is_empty() {
             return Ok(known.clone());
         }
@@ -88,6 +88,15 @@ impl Node {
                 .listen_addr
                 .set_port(settings.advertise_addr.port());
         }
+        // With a port that is taken, swarmd would not start any more.
+        let listen = settings.listen_addr;
+        if listen.port() != known.listen_addr.port()
+            && let Err(error) = self.on.net.listen(&listen.to_string()).await
+        {
+            return Err(Status::failed_precondition(format!(
+                "cannot listen at {listen}: {error}; name another port"
+            )));
+        }
         Ok(settings)
     }
 
@@ -102,7 +111,9 @@ impl Node {
 
     pub(crate) async fn set_addresses(&self, at: NodeAddresses) -> Result<NodeAddresses, Status> {
         let held = self.hold().await;
-        let settings = self.moved(&held.0.as_ref().ok_or_else(outside)?.known, at)?;
+        let settings = self
+            .moved(&held.0.as_ref().ok_or_else(outside)?.known, at)
+            .await?;
         settings.save(&self.on.data_dir).map_err(failed)?;
         self.restart(held).await?;
         Ok(NodeAddresses {
@@ -169,7 +180,7 @@ impl Node {
             .await
     }
 
-    /// Stops this manager, gets a state, and begins an epoch with that. After a failure the node goes on as it was.
+    /// Stops this manager, gets a state, and begins an epoch with that. After a failure the node goes on with the log that it had.
     async fn go_on_alone<F>(
         &self,
         at: NodeAddresses,
@@ -180,7 +191,7 @@ impl Node {
     {
         let mut held = self.hold().await;
         let member = held.0.as_ref().ok_or_else(outside)?;
-        let (settings, context) = (self.moved(&member.known, at)?, member.context.clone());
+        let (settings, context) = (self.moved(&member.known, at).await?, member.context.clone());
         let params = InitParams {
             node_id: context.identity.node_id(),
             ..self.first_params(&settings)?
@@ -195,7 +206,11 @@ impl Node {
         }
         let founded = async {
             let before = source(context.clone()).await?;
-            let state = begin_epoch(&before, &first_node(&params), &addr, |_| false)?;
+            let founder = v1::Node {
+                role_since: context.identity.peer().as_of,
+                ..first_node(&params)
+            };
+            let state = begin_epoch(&before, &founder, &addr, |_| false)?;
             settings.save(&self.on.data_dir).map_err(failed)?;
             swarm_raft::found(&context.raft_config(), &state)
                 .await
@@ -326,7 +341,7 @@ impl Node {
             )));
         }
         let (settings, context) = (
-            self.moved(&member.place.settings, at)?,
+            self.moved(&member.place.settings, at).await?,
             member.context.clone(),
         );
         let params = InitParams {

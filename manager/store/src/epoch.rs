@@ -35,7 +35,8 @@ impl State {
     }
 
     /// The first state of a new epoch, at `now` since 1970. `founder` is its only manager, at `addr` (host:port), and is
-    /// added if it is new. Nodes that are `gone` are removed, the others are workers and are awaited.
+    /// added if it is new; its `role_since` is the index that its certificate was issued from.
+    /// Nodes that are `gone` are removed, the others are workers and are awaited.
     ///
     /// # Errors
     /// There is no cluster in this state.
@@ -85,8 +86,8 @@ impl State {
                 addr: addr.to_owned(),
                 ..ManagerStatus::default()
             }),
-            // Its certificate counts, whatever the end of its log has said of its role.
-            role_since: 0,
+            // Its certificate counts, whatever the end of its log has said of its role. Those from before its promotion do not.
+            role_since: known.role_since.min(founder.role_since),
             ..awaited(&known, NodeRole::Manager)
         });
         Ok(draft.finish().state)

@@ -83,6 +83,28 @@ mod tests {
         assert_eq!(first.standing("n1", MANAGER, first.index()), None);
     }
 
+    #[test]
+    fn a_new_epoch_makes_no_manager_of_a_certificate_from_before_the_promotion() {
+        let first = apply(&State::default(), create(cluster("c1")));
+        let worker = apply(&first, create(with_role(WORKER)));
+        let promoted = change(&worker, MANAGER);
+        let founder = Node {
+            role_since: promoted.index(),
+            ..with_role(MANAGER)
+        };
+        // The end of a log may have a demotion that no quorum has seen.
+        for before in [promoted.clone(), change(&promoted, WORKER)] {
+            let now = std::time::Duration::from_secs(1_000);
+            let after = before.begin_epoch(&founder, "10.0.0.1:2377", |_| false, now);
+            let after = after.unwrap();
+            assert_eq!(
+                after.standing("n1", MANAGER, promoted.index()),
+                Some(MANAGER)
+            );
+            assert_eq!(after.standing("n1", MANAGER, worker.index()), Some(WORKER));
+        }
+    }
+
     proptest! {
         /// Every replica, however far behind, takes a manager with its newest certificate for one; and
         /// from the moment at which it has applied the end of a certificate, it never takes that again.

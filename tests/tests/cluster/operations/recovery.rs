@@ -213,7 +213,7 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     sh(
         &cluster,
         "h1",
-        &format!("swarm restore --dry-run $(ls {dir}/swarm-* | tail -n 1) | grep '1 secret'"),
+        &format!("swarm restore --dry-run - <$(ls {dir}/swarm-* | tail -n 1) | grep '1 secret'"),
     )?;
     refused(
         &cluster,
@@ -269,6 +269,12 @@ fn a_manager_comes_back_at_another_address() -> Result<()> {
     cluster.stop("h1")?;
     readdress(&cluster, "h1", "172.30.99.11")?;
     cluster.start("h1")?;
+    refused(
+        &cluster,
+        "h1",
+        "swarm dashboard --listen 0.0.0.0:2378; swarm node set-address 172.30.99.11:2378",
+        "cannot listen at",
+    )?;
     sh(&cluster, "h1", "swarm node set-address 172.30.99.11:2400")?;
     soon(
         &cluster,
@@ -283,7 +289,7 @@ fn a_manager_comes_back_at_another_address() -> Result<()> {
     let join = sh(
         &cluster,
         "h1",
-        "swarm recover --force --advertise-addr 172.30.99.21 >&2; swarm join-token worker | grep SWMTKN",
+        "swarm init --force-new-cluster --advertise-addr 172.30.99.21 >&2; swarm join-token worker | grep SWMTKN",
     )?;
     sh(&cluster, "h2", "swarm node set-address 172.30.99.12")?;
     sh(&cluster, "h3", "swarm node set-address 172.30.99.13")?;
