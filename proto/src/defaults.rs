@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+/// Permissions of a secret or config in its container, as with Docker.
+pub const FILE_MODE: u32 = 0o444;
 /// The bridge that gives the containers of a node their way out.
 pub const GATEWAY_BRIDGE: &str = "swarm_gwbridge";
 

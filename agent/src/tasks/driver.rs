@@ -12,6 +12,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{
@@ -41,8 +42,6 @@ use crate::volumes::{TaskVolumes, make_source};
 
 /// Attempts at a step that may succeed when tried again.
 const ATTEMPTS: u32 = 3;
-/// Permissions of secrets and configs that say none.
-const FILE_MODE: u32 = 0o444;
 
 /// Lets pulls and image garbage collection exclude each other.
 ///

@@ -158,6 +158,8 @@ fn stack(model: &Field<'_>) -> Stack {
     let used = used.filter(|(short, _)| networks.contains(short));
     let networks = used.filter_map(|(_, network)| match network.spec {
         Ok(spec) => Some(spec),
+        // Every node has it.
+        Err(_) if network.name == objects::HOST => None,
         Err(missing) => {
             external.push((network.name, missing));
             None

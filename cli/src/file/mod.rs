@@ -229,6 +229,7 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
             data: data.into(),
             template_driver: flags.template_driver.unwrap_or(old.spec.template_driver),
         }),
+        labels_only: false,
     };
     let has_data = flags.file.is_some();
     let found: Found = of_both!(daemon, kind, update_secret, update_config, request)?;

@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_types::Timestamp;
 use serde_json::{Map, Value, json};
+use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::v1::{
     ContainerSpec, DependencyCondition, Endpoint, EndpointMode, EndpointSpec, FailureAction,
     FileReference, FileSpec, HealthConfig, HostOptions, LocalNetwork, Meta, Mount, MountType,
@@ -91,7 +92,7 @@ fn file_references(files: &[FileReference], kind: &str) -> Vec<Value> {
                     "Name": file.target,
                     "UID": file.uid.to_string(),
                     "GID": file.gid.to_string(),
-                    "Mode": file.mode.unwrap_or(0o444),
+                    "Mode": file.mode.unwrap_or(FILE_MODE),
                 }),
             )
             .put(&format!("{kind}ID"), file.id.as_str())

@@ -121,8 +121,7 @@ macro_rules! nouns {
                 };
                 let old = call.api.control().$get(request).await?.into_inner().spec;
                 let old = old.unwrap_or_default();
-                let has_other_data = !spec.data.is_empty() && spec.data != old.data;
-                if has_other_data || spec.name() != old.name() {
+                if spec.name() != old.name() {
                     return Err(Refusal::bad(
                         "rpc error: code = InvalidArgument desc = only updates to Labels are allowed",
                     ));
@@ -131,6 +130,7 @@ macro_rules! nouns {
                     r#ref: reference,
                     version,
                     spec: Some(spec),
+                    labels_only: true,
                 };
                 let changed = call.api.control().$update(request).await;
                 changed.map_err(Refusal::of_write)?;

@@ -3,6 +3,7 @@
 //! What a spec does not say is not shown: clients compare, and send back what they were told.
 
 use serde_json::{Value, json};
+use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
     ContainerSpec, Endpoint, EndpointMode, EndpointSpec, FailureAction, FileReference,
@@ -287,7 +288,7 @@ fn references(files: &[FileReference], kind: &str) -> Vec<Value> {
             "Name": file.target,
             "UID": file.uid.to_string(),
             "GID": file.gid.to_string(),
-            "Mode": file.mode.unwrap_or(0o444),
+            "Mode": file.mode.unwrap_or(FILE_MODE),
         });
         Fields::new()
             .put("File", target)

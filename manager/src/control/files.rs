@@ -116,6 +116,11 @@ macro_rules! verbs {
                         meta: expecting(old.version()),
                         id: id.clone(),
                     }))];
+                    if has_new_data && request.labels_only {
+                        // First, or anybody could guess at another's secret.
+                        self.check_rights(&state, &actions)?;
+                        return Err(Status::invalid_argument("only updates to Labels are allowed"));
+                    }
                     if has_new_data {
                         let users = state.services().filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
                         let replaced = users.map(|user| service::with_new_tasks(user));
@@ -227,6 +232,7 @@ mod tests {
             r#ref: "password".to_owned(),
             version,
             spec: Some(spec("", data)),
+            labels_only: false,
         };
         let stale = bench
             .control

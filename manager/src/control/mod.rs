@@ -185,15 +185,18 @@ impl Control {
         Some(author)
     }
 
+    fn check_rights(&self, state: &State, actions: &[StoreAction]) -> Result<(), Status> {
+        let mut person = self.person.iter();
+        person.try_for_each(|person| rights::check(state, person, actions))
+    }
+
     /// Commits, and returns this replica's state once it has the write.
     async fn write(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {
             return Err(Status::failed_precondition(crate::adoption::GATHERING));
         }
-        if let Some(person) = &self.person {
-            rights::check(&here, person, &actions)?;
-        }
+        self.check_rights(&here, &actions)?;
         let transaction = Transaction {
             actions,
             proposed_at: Some(timestamp((self.clock)())),

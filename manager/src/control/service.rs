@@ -1,15 +1,17 @@
 //! Services: what a user wants to run.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::id::random_id;
 use swarm_proto::image::ImageRef;
+use swarm_proto::names::file_path;
 use swarm_proto::v1::{
-    CreateServiceRequest, CreateServiceResponse, GetServiceRequest, ListServicesRequest,
-    ListServicesResponse, ObjectKind, RemoveServiceRequest, RemoveServiceResponse, Service,
-    ServiceSpec, ServiceStatus, StoreAction, TaskState, TaskStatus, UpdateServiceRequest,
-    UpdateState, object, service_mode,
+    CreateServiceRequest, CreateServiceResponse, FileReference, GetServiceRequest,
+    ListServicesRequest, ListServicesResponse, ObjectKind, RemoveServiceRequest,
+    RemoveServiceResponse, ResourceRequirements, Service, ServiceSpec, ServiceStatus, StoreAction,
+    TaskSpec, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, object, service_mode,
 };
 use swarm_store::State;
 use tonic::{Code, Status};
@@ -192,6 +194,7 @@ pub(super) fn change(
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec)?;
     references::resolve(state, &mut spec)?;
+    keep_spelling(old.spec.as_ref(), &mut spec);
     privileges::check(state, old.spec.as_ref(), &spec)?;
     ports::check(state, &old.id, old.spec.as_ref(), &spec)?;
     let network = ports::ingress_network(state, &spec);
@@ -212,6 +215,42 @@ pub(super) fn change(
         ..old
     };
     Ok((new, network))
+}
+
+/// `docker` writes defaults out and `swarm` does not. What means the same stays as it was, so that it replaces no container.
+fn keep_spelling(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
+    let (Some(old), Some(new)) = (old.and_then(|old| old.task.as_ref()), &mut new.task) else {
+        return;
+    };
+    let resources = |task: &TaskSpec| {
+        let given = task.resources.unwrap_or_default();
+        ResourceRequirements {
+            limits: Some(given.limits.unwrap_or_default()),
+            reservations: Some(given.reservations.unwrap_or_default()),
+            ..given
+        }
+    };
+    if resources(old) == resources(new) {
+        new.resources = old.resources;
+    }
+    let (Some(old), Some(new)) = (&old.container, &mut new.container) else {
+        return;
+    };
+    for (kind, old, new) in [
+        (ObjectKind::Secret, &old.secrets, &mut new.secrets),
+        (ObjectKind::Config, &old.configs, &mut new.configs),
+    ] {
+        let meant = |files: &[FileReference]| -> BTreeSet<_> {
+            let each = files.iter().map(|file| {
+                let (path, mode) = (file_path(kind, file), file.mode.unwrap_or(FILE_MODE));
+                (path, file.id.clone(), file.uid, file.gid, mode)
+            });
+            each.collect()
+        };
+        if meant(old) == meant(new) {
+            new.clone_from(old);
+        }
+    }
 }
 
 pub(super) fn service_id(state: &State, reference: &str) -> Result<String, Status> {

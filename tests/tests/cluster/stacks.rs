@@ -168,3 +168,36 @@ fn published_kinds_of_stacks_work() -> Result<()> {
     ensure!(left.is_empty(), "{left}");
     Ok(())
 }
+
+#[test]
+fn the_same_file_again_replaces_nothing_whichever_command_deploys_it() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let file = "{version: '3.8',
+        services: {web: {image: nginx, secrets: [key], configs: [page]}, plain: {image: nginx, networks: [own]}},
+        networks: {own: {external: true, name: host}},
+        secrets: {key: {file: ./key}}, configs: {page: {file: ./page}}}";
+    cluster.host_sh(
+        "h1",
+        &format!("cd /run/swarm; echo a | tee key >page; echo \"{file}\" >c.yml"),
+    )?;
+    let deploy = |command: &str| {
+        let line = format!("{command} stack deploy --detach=false -c /run/swarm/c.yml shop");
+        cluster.host_sh(
+            "h1",
+            &format!(
+                "DOCKER_HOST=unix:///run/swarm/docker.sock {line} >&2 && swarm stack ps -q shop"
+            ),
+        )
+    };
+    let tasks = deploy("swarm")?;
+    for command in ["docker", "docker", "swarm"] {
+        assert_eq!(deploy(command)?, tasks, "{command}");
+    }
+    cluster.host_sh("h1", "echo b >/run/swarm/key")?;
+    let refused = deploy("docker").expect_err("Docker's secrets never change");
+    ensure!(
+        refused.to_string().contains("only updates to Labels"),
+        "{refused}"
+    );
+    Ok(())
+}

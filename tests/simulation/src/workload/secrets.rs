@@ -60,6 +60,7 @@ impl Client {
             r#ref: name.clone(),
             version: now.version(),
             spec: secret(&name, mark),
+            labels_only: false,
         };
         if let Some(owned) = self.secrets.get_mut(&name) {
             owned.maybe.push(mark);
