@@ -114,6 +114,9 @@ fn pretty(service: &Service, networks: &[String]) -> String {
             }
         }
     }
+    if let Some(policy) = task.silence {
+        out.put("On silence", &super::load::show_silence(policy));
+    }
     if let Some(schedule) = &spec.schedule {
         let next = super::host::next(schedule, now());
         out.put(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use swarm_proto::v1::{Autoscale, ServiceSpec, SilenceAction, SilencePolicy, Usage};
 
-use crate::output::human::{parse_cpus, parse_duration, parse_size, show_size};
+use crate::output::human::{parse_cpus, parse_duration, parse_size, show_duration, show_size};
 
 /// "3" or "2..10"
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -15,12 +15,16 @@ pub enum Replicas {
 }
 
 impl FromStr for Replicas {
-    type Err = std::num::ParseIntError;
+    type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let number = |text: &str| {
+            text.parse()
+                .or(Err("it must be a whole number, or a range as 2..10"))
+        };
         match text.split_once("..") {
-            Some((min, max)) => Ok(Self::Range(min.parse()?, max.parse()?)),
-            None => text.parse().map(Self::Fixed),
+            Some((min, max)) => Ok(Self::Range(number(min)?, number(max)?)),
+            None => number(text).map(Self::Fixed),
         }
     }
 }
@@ -36,7 +40,7 @@ impl Replicas {
 
 #[derive(clap::Args, Clone, Debug, Default, PartialEq)]
 pub struct Load {
-    /// With a range of replicas: CPUs that one task is to use (default 70 % of its limit, its reservation or one CPU)
+    /// With a range of replicas: CPUs that one task is to use, as 0.5 (default 70 % of its limit, its reservation or one CPU)
     #[arg(long, value_parser = parse_cpus)]
     scale_cpu: Option<i64>,
     /// With a range of replicas: memory that one task is to use
@@ -86,6 +90,16 @@ pub fn silence(text: &str) -> Result<SilencePolicy, String> {
         action: action.into(),
         after: after.and_then(|after| after.try_into().ok()),
     })
+}
+
+/// As [`silence`] reads it.
+pub fn show_silence(policy: SilencePolicy) -> String {
+    let after = show_duration(policy.delay());
+    match policy.action() {
+        SilenceAction::Keep => "keep".to_owned(),
+        SilenceAction::Replace => format!("replace:{after}"),
+        SilenceAction::Stop => format!("stop:{after}"),
+    }
 }
 
 /// Changes what is given. A fixed number of replicas is set before.

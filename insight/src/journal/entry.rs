@@ -250,7 +250,14 @@ fn of_cluster(old: &Cluster, new: &Cluster) -> String {
     let [before, after] = [old, new].map(|cluster| cluster.root_ca.clone().unwrap_or_default());
     let changed = [
         (old.spec != new.spec, "settings"),
-        (old.unlock_key != new.unlock_key, "unlock key"),
+        (
+            old.unlock_key != new.unlock_key,
+            match (old.unlock_key.is_empty(), new.unlock_key.is_empty()) {
+                (true, _) => "autolock on",
+                (_, true) => "autolock off",
+                _ => "new unlock key",
+            },
+        ),
         (
             old.backup_schedule != new.backup_schedule,
             if new.backup_schedule.is_some() {
