@@ -143,12 +143,11 @@ impl<'a> Plan<'a> {
                 called[at % longer],
             ),
         });
-        for (from, to) in pairs.take(PAIRS_MAX) {
-            if let Some(network) = shared(state, from, to) {
-                plan.add(state, from, to, network, port);
-            }
+        let mut pairs = pairs.filter_map(|(from, to)| Some((from, to, shared(state, from, to)?)));
+        for (from, to, network) in pairs.by_ref().take(PAIRS_MAX) {
+            plan.add(state, from, to, network, port);
         }
-        plan.untried = count.saturating_sub(PAIRS_MAX);
+        plan.untried = pairs.size_hint().1.unwrap_or(0);
         if plan.pairs.is_empty() {
             let (from, to) = (service_name(callers[0]), service_name(called[0]));
             return Err(Status::failed_precondition(format!(
@@ -218,7 +217,7 @@ impl<'a> Plan<'a> {
         if self.pairs.is_empty() {
             paths.extend(self.nodes.keys().map(|node| CheckedPath {
                 title: format!("node {}", words::host(state, node)),
-                hops: told(state, answers, node, None),
+                hops: [told(state, answers, node, None), problems(state, node)].concat(),
             }));
         }
         paths.sort_by(|a, b| a.title.cmp(&b.title));
@@ -242,6 +241,18 @@ impl<'a> Plan<'a> {
             untried: self.untried as u64,
         }
     }
+}
+
+/// What stands in the way on a node's host, such as another program's firewall.
+fn problems(state: &State, node: &str) -> Vec<Hop> {
+    let host = words::host(state, node);
+    let known = state.node(node).and_then(|node| node.description.as_ref());
+    let all = known.into_iter().flat_map(|known| &known.problems);
+    all.map(|problem| Hop {
+        node: host.to_owned(),
+        ..HopKind::Route.broken(problem, format!("`swarm why node {host}`"))
+    })
+    .collect()
 }
 
 /// What a node says of itself, and of one of its trials.

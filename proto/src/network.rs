@@ -17,6 +17,8 @@ pub mod option {
     pub const ENCRYPTED: &str = "encrypted";
     /// "nat": the outside sees the node's IPv6 address. "routed": it sees the container's.
     pub const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv6";
+    /// Rules of its policy, separated by commas, for Compose files and Docker's clients. The managers make the policy of it.
+    pub const ALLOW: &str = "swarm.allow";
     /// Of a macvlan network: the link of each node that it is on.
     pub const PARENT: &str = "parent";
     /// Of a macvlan network: only "bridge".

@@ -152,10 +152,14 @@ impl Inner {
         let (Some(view), Some(underlay)) = (self.view(network), underlay) else {
             return Ok(());
         };
+        let mtu = Shape::parse(&view, underlay).map_err(io::Error::other)?.mtu;
+        // Somebody may have asked for more than this node's link carries.
+        let room = Some(underlay.of(&view.network).room())
+            .filter(|room| view.network.kind() == Driver::Overlay && *room < mtu);
         let wanted = Routed {
             subnets: view.network.cidrs().collect(),
-            mtu: Shape::parse(&view, underlay).map_err(io::Error::other)?.mtu,
-            path_mtu: self.path_mtu(network),
+            mtu,
+            path_mtu: self.path_mtu(network).into_iter().chain(room).min(),
             written: true,
         };
         if live.routed.get(network) == Some(&wanted) {

@@ -45,21 +45,17 @@ pub struct Filter {
 pub type Filters = BTreeMap<String, Filter>;
 
 /// What rules call an endpoint.
-fn name_of(view: &NetworkView, row: &EndpointEntry) -> String {
-    match (
-        view.services.get(row.service_id.as_str()),
-        row.aliases.first(),
-    ) {
-        (Some(service), _) => service.name.clone(),
-        (None, Some(name)) if row.service_id.is_empty() => format!("{CONTAINER}{name}"),
-        (None, _) => String::new(),
+fn name_of(row: &EndpointEntry) -> String {
+    match row.aliases.first() {
+        Some(name) if row.service_id.is_empty() => format!("{CONTAINER}{name}"),
+        _ => row.service_name.clone(),
     }
 }
 
 fn name_at(view: &NetworkView, addr: IpAddr) -> String {
     let name = view
         .holder(addr)
-        .map(|row| name_of(view, row))
+        .map(name_of)
         .filter(|name| !name.is_empty());
     name.unwrap_or_else(|| addr.to_string())
 }
@@ -71,13 +67,10 @@ pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
         Owner::Task(task) => view.endpoints.get(task).map(AsRef::as_ref),
         _ => view.holder(own).filter(|row| row.service_id.is_empty()),
     };
-    let own = row.map(|row| name_of(view, row)).unwrap_or_default();
+    let own = row.map(name_of).unwrap_or_default();
     let mut named: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for row in view.endpoints.values() {
-        named
-            .entry(name_of(view, row))
-            .or_default()
-            .extend(row.addrs());
+        named.entry(name_of(row)).or_default().extend(row.addrs());
     }
     let openings = policy.rules().filter(|rule| rule.is_to(&own)).map(|rule| {
         let callers = named
@@ -156,7 +149,7 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
         });
         // Such as a late answer on a connection that is over: nobody has attempted anything.
         batch.add_rule(CHAIN, |rule| {
-            rule.arrives_by(link, true).is_new(true).drop();
+            rule.arrives_by(link, true).is_invalid().drop();
         });
         for protocol in [TCP, UDP, family.icmp()] {
             batch.add_rule(CHAIN, |rule| {

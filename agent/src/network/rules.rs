@@ -85,6 +85,7 @@ pub(super) fn table(family: Family) -> Batch {
     }
     batch.add_chain("separate", hook("filter", 2, 0));
     batch.add_chain("leave", hook("nat", 4, 100));
+    batch.add_chain("translated", hook("filter", 4, 200));
     batch
 }
 
@@ -108,6 +109,14 @@ pub(super) fn of_bridge(
                 };
             });
         }
+        // Nor may it leave from that port: frames of other nodes would be taken for answers, and handed to it.
+        batch.add_rule("translated", |rule| {
+            rule.protocol(libc::IPPROTO_UDP as u8)
+                .source_port(port)
+                .arrives_by(&bridge.link, true)
+                .leaves_by(&bridge.link, false)
+                .drop();
+        });
     }
     guard(batch, bridge, net);
     separate(batch, bridge);
@@ -166,7 +175,7 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
             true => rule,
             false => rule.leaves_by(link, false),
         };
-        rule.is_new(true).drop();
+        rule.is_invalid().drop();
     });
 }
 

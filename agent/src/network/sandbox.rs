@@ -10,6 +10,7 @@ use swarm_proto::NetworkId;
 use swarm_proto::id::docker_id;
 
 use super::host::family::Family;
+use super::host::firewall;
 use super::host::netns::{self, Netns};
 use super::host::nft::{Batch, POLICY_TABLE};
 use super::host::route::Mac;
@@ -263,6 +264,8 @@ pub struct LiveSandbox {
     pub routed: BTreeMap<NetworkId, Routed>,
     /// Who may call it; `None` = never written by this process.
     pub filters: Option<Filters>,
+    /// The rules that the kernel has made of that.
+    filter_rules: Vec<firewall::Rule>,
 }
 
 impl LiveSandbox {
@@ -287,6 +290,7 @@ impl LiveSandbox {
             open: None,
             routed: BTreeMap::new(),
             filters: None,
+            filter_rules: Vec::new(),
         }
     }
 
@@ -333,27 +337,32 @@ impl LiveSandbox {
             }
         }
         if self.filters.as_ref() != Some(&wanted) {
-            for family in self.plan.families() {
-                if !wanted.is_empty() || self.has_filters(*family)? {
+            if !wanted.is_empty() || !self.read_filters()?.is_empty() {
+                for family in self.plan.families() {
                     self.netns.nft.commit(policy::rules(*family, &wanted))?;
                 }
             }
+            self.filter_rules = self.read_filters()?;
         }
         self.filters = Some(wanted);
         Ok(())
     }
 
-    /// Whether the kernel has rules of a policy.
-    pub fn has_filters(&self, family: Family) -> io::Result<bool> {
-        Ok(!self
-            .netns
-            .nft
-            .rules(family.number(), POLICY_TABLE)?
-            .is_empty())
+    /// Whether the rules of its policies are those that were written.
+    pub fn filters_are_intact(&self) -> io::Result<bool> {
+        Ok(self.filter_rules.is_empty() || self.read_filters()? == self.filter_rules)
+    }
+
+    fn read_filters(&self) -> io::Result<Vec<firewall::Rule>> {
+        let mut rules = Vec::new();
+        for family in self.plan.families() {
+            rules.extend(self.netns.nft.rules(family.number(), POLICY_TABLE)?);
+        }
+        Ok(rules)
     }
 
     /// Makes its balancing what the tables of its networks say. `gone` holds addresses whose tasks are no more:
-    /// connections to them are forgotten, so that they end instead of hanging.
+    /// connections to them are forgotten, so that their next packet is refused and not lost.
     pub fn set_balance(&mut self, views: &[&NetworkView], gone: &[IpAddr]) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
         let wanted = lb::plan(owner, views.iter().copied());
@@ -364,6 +373,8 @@ impl LiveSandbox {
             families.try_for_each(|family| nft.commit(rules(*family)))
         };
         let install = |family| lb::install(family, &wanted);
+        // After a restart or a failure, nobody knows which backends there were.
+        let is_first = self.balance.is_none();
         let withdrawn = match self.balance.take() {
             Some(old) if old == wanted => Default::default(),
             Some(old) => {
@@ -379,21 +390,27 @@ impl LiveSandbox {
                 Default::default()
             }
         };
-        self.balance = Some(wanted);
-        if withdrawn.is_empty() && gone.is_empty() {
-            return Ok(());
-        }
         // The next holder of an IPv6 address may have another Ethernet address.
         for addr in gone.iter().filter(|addr| addr.is_ipv6()) {
             if let Some((link, _)) = self.netns.route.way_to(*addr) {
                 self.netns.route.remove_neighbour(link, *addr)?;
             }
         }
-        // TCP connections go on while their task drains; what has no connection would stay for ever.
-        nft.forget_connections(|protocol, to, answers| {
-            gone.contains(&answers)
-                || (i32::from(protocol) != libc::IPPROTO_TCP && withdrawn.contains(&(to, answers)))
-        })
+        if is_first || !withdrawn.is_empty() || !gone.is_empty() {
+            let is_withdrawn = |vip, backend| {
+                withdrawn.contains(&(vip, backend))
+                    || wanted
+                        .get(&vip)
+                        .is_some_and(|backends| !backends.contains(&backend))
+            };
+            // TCP connections go on while their task drains; what has no connection would stay for ever.
+            nft.forget_connections(|protocol, to, answers| {
+                gone.contains(&answers)
+                    || (i32::from(protocol) != libc::IPPROTO_TCP && is_withdrawn(to, answers))
+            })?;
+        }
+        self.balance = Some(wanted);
+        Ok(())
     }
 }
 

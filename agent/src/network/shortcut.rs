@@ -230,6 +230,8 @@ fn honest(addr: IpAddr) -> Vec<Pattern> {
 }
 
 /// Goes on if the frame fits one of the patterns. It is written from its end, so that each jump knows how far it goes.
+///
+/// A read beyond the frame's end hands it to the bridge. Such a frame is too short for its protocol, and its receiver drops it.
 fn drop_unless(patterns: &[Pattern]) -> Vec<u64> {
     patterns.iter().rfold(end(DROP).to_vec(), |rest, pattern| {
         let mut test = vec![instruction(SKIP, 0, 0, rest.len() as i16, 0)];

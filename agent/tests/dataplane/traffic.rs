@@ -116,7 +116,7 @@ async fn a_service_without_a_backend_refuses_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn datagrams_leave_a_withdrawn_backend_at_once() {
-    let (lab, mut view, one, two) = two_hosts().await;
+    let (mut lab, mut view, one, two) = two_hosts().await;
     let client = within(&one.netns, || UdpSocket::bind("0.0.0.0:0").unwrap());
     let timeout = Some(Duration::from_secs(3));
     client.set_read_timeout(timeout).unwrap();
@@ -142,6 +142,20 @@ async fn datagrams_leave_a_withdrawn_backend_at_once() {
     edit(&mut view, withdrawn, |endpoint| endpoint.draining = true);
     lab.set_network(&view).await;
     assert_ne!(ask(), first);
+    // Also one that was withdrawn while no agent ran.
+    lab.hosts.remove(0).close().await;
+    for task in [11, 12] {
+        edit(&mut view, task, |endpoint| {
+            endpoint.draining = task != withdrawn
+        });
+    }
+    lab.hosts.insert(0, lab.start(1).await);
+    lab.hosts[0]
+        .reconcile(vec![spec(&[&view], 11)])
+        .await
+        .unwrap();
+    lab.set_network(&view).await;
+    assert_eq!(ask(), first);
     lab.end().await;
 }
 

@@ -1,12 +1,14 @@
 //! Networks of the cluster, and who is on them.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use swarm_proto::id::random_id;
 use swarm_proto::level;
 use swarm_proto::names::task_name;
-use swarm_proto::network::{Driver, without_prefix};
+use swarm_proto::network::{Driver, option, without_prefix};
 use swarm_proto::v1::{
     CreateNetworkRequest, GetNetworkRequest, IpamPool, ListNetworksRequest, ListNetworksResponse,
     Network, NetworkDetail, NetworkPeer, NetworkService, NetworkSpec, NetworkTask, Node,
@@ -101,7 +103,7 @@ impl Control {
         let spec = request
             .spec
             .ok_or_else(|| Status::invalid_argument("the network's spec is missing"))?;
-        let new = creation(spec)?;
+        let new = creation(&self.consensus.store().state(), spec)?;
         let id = new.id.clone();
         let state = self
             .write(vec![create(object::Object::Network(new))])
@@ -115,12 +117,7 @@ impl Control {
     ) -> Result<Network, Status> {
         let state = self.state().await?;
         let id = network_id(&state, &request.r#ref)?;
-        if let Some(old) = state.node_older_than(level::NETWORKS) {
-            return Err(Status::failed_precondition(format!(
-                "node {} could not follow a change of a network: upgrade its swarmd first",
-                old.hostname
-            )));
-        }
+        check_nodes_follow(&state)?;
         let new = changed(
             found(state.network(&id), "network", &id)?,
             request,
@@ -145,7 +142,15 @@ impl Control {
 }
 
 /// A network that is not there yet.
-pub(super) fn creation(mut spec: NetworkSpec) -> Result<Network, Status> {
+pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, Status> {
+    if let Some(rules) = spec.driver_opts.remove(option::ALLOW) {
+        let rules = rules
+            .split(',')
+            .map(str::trim)
+            .filter(|rule| !rule.is_empty());
+        let policy = spec.policy.get_or_insert_default();
+        policy.allow.extend(rules.map(str::to_owned));
+    }
     let mtu = validate::network_spec(&spec).map_err(error::invalid)?;
     if spec.driver.is_empty() {
         "overlay".clone_into(&mut spec.driver);
@@ -153,12 +158,52 @@ pub(super) fn creation(mut spec: NetworkSpec) -> Result<Network, Status> {
     if let Some(policy) = &mut spec.policy {
         policy.allow = policy.rules().map(|rule| rule.to_string()).collect();
     }
+    if let (Driver::Macvlan, Some(ipam)) = (spec.kind(), &mut spec.ipam) {
+        for pool in &mut ipam.configs {
+            spare_nodes(state, pool);
+        }
+    }
     Ok(Network {
         id: random_id(),
         spec: Some(spec),
         mtu,
         ..Network::default()
     })
+}
+
+/// What the names of auxiliary addresses begin with that nodes have.
+pub(super) const OF_NODE: &str = "node:";
+
+/// Keeps containers from the addresses that nodes have on the link of a macvlan network.
+fn spare_nodes(state: &State, pool: &mut IpamPool) {
+    let Ok(subnet) = pool.subnet.parse::<IpNet>() else {
+        return;
+    };
+    for node in state.nodes() {
+        let seen_at = node.status.iter().map(|status| &status.addr);
+        let data_path = node.description.iter().map(|own| &own.data_path_addr);
+        for addr in seen_at.chain(data_path) {
+            if addr
+                .parse()
+                .is_ok_and(|addr: IpAddr| subnet.contains(&addr))
+            {
+                let name = format!("{OF_NODE}{addr}");
+                pool.auxiliary_addresses.insert(name, addr.clone());
+            }
+        }
+    }
+}
+
+/// Refuses to change a network while some node would not do as it says.
+pub(super) fn check_nodes_follow(state: &State) -> Result<(), Status> {
+    state
+        .node_older_than(level::NETWORKS)
+        .map_or(Ok(()), |old| {
+            Err(Status::failed_precondition(format!(
+                "node {} could not follow a change of a network: upgrade its swarmd first",
+                old.hostname
+            )))
+        })
 }
 
 /// The network as the request wants it. `index` is that of the state.

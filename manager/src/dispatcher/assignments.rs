@@ -180,6 +180,9 @@ fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEnt
         network_id: network.id.clone(),
         task_id: task.id.clone(),
         service_id: task.service_id.clone(),
+        service_name: (task.service_annotations.as_ref())
+            .map(|named| named.name.clone())
+            .unwrap_or_default(),
         slot: task.slot,
         addr: addr.clone(),
         addr6,

@@ -90,16 +90,11 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
             inner.balance_one(live, &[])?;
             put_back(HopKind::Balancer, "names and load balancing");
         }
-        if live
-            .filters
-            .as_ref()
-            .is_some_and(|filters| !filters.is_empty())
-            && !live.has_filters(family).map_err(failed())?
-        {
-            live.filters = None;
-            inner.filter(live)?;
-            put_back(HopKind::Policy, "the policy");
-        }
+    }
+    if !live.filters_are_intact().map_err(failed())? {
+        live.filters = None;
+        inner.filter(live)?;
+        put_back(HopKind::Policy, "the policy");
     }
     for (id, _) in live.plan.attachments.clone() {
         // Routes that could not be written are tried again. If that fails, the reason is found below.

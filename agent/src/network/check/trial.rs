@@ -155,12 +155,34 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, called: &s
     })
 }
 
+/// How many packets of how many are lost, if that is more than chance.
+fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
+    /// Few at a time, since many trials run at once. A path that loses three of ten is found 99 times of 100.
+    const AT_ONCE: usize = 4;
+    const ROUNDS: usize = 5;
+    let mut lost = 0;
+    for round in 1..=ROUNDS {
+        let answers = ping(&[(addr, SMALL); AT_ONCE], TRIAL_MAX)?;
+        lost += answers.iter().filter(|answer| answer.is_none()).count();
+        if lost > 1 {
+            return Ok(Some((lost, round * AT_ONCE)));
+        }
+    }
+    Ok(None)
+}
+
 fn call(addr: IpAddr, size: u32, port: u16, called: &str) -> io::Result<Hop> {
     let answers = ping(
         &[SMALL, size, SMALL, size].map(|size| (addr, size)),
         TRIAL_MAX,
     )?;
     let (small, large) = (answers[0].or(answers[2]), answers[1].or(answers[3]));
+    if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
+        return Ok(HopKind::Path.broken(
+            format!("{addr} answers, but {lost} of {sent} small packets were lost"),
+            "look for a link between the nodes that is full or faulty: `ip -s link` on both",
+        ));
+    }
     let filter = format!(
         "does {called} or the caller have a packet filter of its own? `nft list ruleset` in their \
          namespaces"

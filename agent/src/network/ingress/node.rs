@@ -523,11 +523,12 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
     }
     // Tasks answer over the ingress network, and begin nothing.
     batch.add_chain("answers", hook("filter", ARRIVAL, -150));
-    for strange in [false, true] {
-        batch.add_rule("answers", |rule| {
-            rule.arrives_by(LINK, true).is_new(strange).drop();
-        });
-    }
+    batch.add_rule("answers", |rule| {
+        rule.arrives_by(LINK, true).is_new().drop();
+    });
+    batch.add_rule("answers", |rule| {
+        rule.arrives_by(LINK, true).is_invalid().drop();
+    });
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).mark(TO_TASKS.into());
     });

@@ -229,23 +229,33 @@ impl Planner<'_> {
 
     fn network(&mut self, spec: &NetworkSpec) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Network, spec.name());
-        let new = network::creation(NetworkSpec {
-            annotations: self.labelled(spec.annotations.clone()),
-            ..spec.clone()
-        })?;
-        let Some(old) = self.state.network_by_name(name).cloned() else {
+        let new = network::creation(
+            &self.state,
+            NetworkSpec {
+                annotations: self.labelled(spec.annotations.clone()),
+                ..spec.clone()
+            },
+        )?;
+        let Some(there) = self.state.network_by_name(name).cloned() else {
             self.act(vec![create(object::Object::Network(new))])?;
             self.step(StackAction::Create, kind, name, String::new());
             self.was(kind, name, None);
             return Ok(());
         };
-        let (has, old) = (
-            old.cidrs().collect::<Vec<_>>(),
-            old.spec.clone().unwrap_or_default(),
+        let has: Vec<_> = there.cidrs().collect();
+        let (old, spec) = (
+            there.spec.clone().unwrap_or_default(),
+            new.spec.unwrap_or_default(),
         );
         self.check_owner(kind, name, old.annotations.as_ref())?;
-        let [first, wanted] =
-            [&old, spec].map(|spec| spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs));
+        let [first, wanted] = [&old, &spec].map(|spec| {
+            let mut pools = spec.ipam.clone().unwrap_or_default().configs;
+            for pool in &mut pools {
+                pool.auxiliary_addresses
+                    .retain(|name, _| !name.starts_with(network::OF_NODE));
+            }
+            pools
+        });
         // Others may have written its labels, and what is as good as nothing.
         let settings = [
             ("driver", old.kind() != spec.kind()),
@@ -273,7 +283,17 @@ impl Planner<'_> {
                 new.subnet
             )));
         }
-        self.step(StackAction::Keep, kind, name, String::new());
+        // A file that says nothing of a policy does not open a network.
+        if spec.policy == old.policy || (spec.policy.is_none() && !self.takes_back) {
+            self.step(StackAction::Keep, kind, name, String::new());
+            return Ok(());
+        }
+        network::check_nodes_follow(&self.state)?;
+        let mut changed = Network::clone(&there);
+        changed.spec.get_or_insert_default().policy = spec.policy;
+        self.act(vec![update(object::Object::Network(changed))])?;
+        self.step(StackAction::Update, kind, name, "policy".to_owned());
+        self.was(kind, name, Some(Before::Network(old)));
         Ok(())
     }
 
@@ -538,6 +558,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
         ("networks", old_task.networks != new_task.networks),
         ("resources", old_task.resources != new_task.resources),
         ("restart policy", old_task.restart != new_task.restart),
+        ("on-silence", old_task.silence != new_task.silence),
         ("placement", old_task.placement != new_task.placement),
         (
             "new data of its files",

@@ -110,8 +110,13 @@ fn go_together(spec: &NetworkSpec) -> Result<(), Invalid> {
 
 fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
     let known: &[&str] = match spec.kind() {
-        Driver::Overlay => &[option::MTU, option::ENCRYPTED, option::GATEWAY_MODE],
-        Driver::Bridge => &[option::MTU, option::GATEWAY_MODE],
+        Driver::Overlay => &[
+            option::MTU,
+            option::ENCRYPTED,
+            option::GATEWAY_MODE,
+            option::ALLOW,
+        ],
+        Driver::Bridge => &[option::MTU, option::GATEWAY_MODE, option::ALLOW],
         Driver::Macvlan => &[option::MTU, option::PARENT, option::MACVLAN_MODE],
     };
     let mut mtu = 0;

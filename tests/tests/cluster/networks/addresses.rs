@@ -98,6 +98,15 @@ fn a_slot_keeps_its_address_wherever_it_goes() -> Result<()> {
 fn services_are_on_a_link_of_their_nodes_or_on_a_bridge_within_each() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
+    // Without a range, too, no task gets the address of a node.
+    cluster.typed("network create -d macvlan --subnet 172.30.99.0/24 --gateway 172.30.99.254 -o parent=eth0 all")?;
+    cluster.server("third", "h1", "--network all")?;
+    ensure!(cluster.addrs("third")? == ["172.30.99.3"]);
+    cluster.typed("service rm third")?;
+    wait_until(PATIENCE, "it is free", || {
+        cluster.typed("network rm all").map(Some)
+    })?;
+    cluster.says("network inspect all", "not found")?;
     cluster.typed("network create -d macvlan --subnet 172.30.99.0/24 --gateway 172.30.99.254 --ip-range 172.30.99.128/28 -o parent=eth0 lan")?;
     cluster.server("a", "h1", "--network lan")?;
     cluster.server("b", "h2", "--network name=lan,ip=172.30.99.100")?;

@@ -130,6 +130,13 @@ fn a_path_that_is_broken_is_in_the_status_within_ten_seconds() -> Result<()> {
     firewall(&cluster, "h2", "")?;
     cluster.says("net check", "All is well")?;
     cluster.typed("status")?;
+    firewall(&cluster, "h2", "udp dport 4789 numgen inc mod 3 0")?;
+    cluster.says("net check web db", "small packets were lost")?;
+    firewall(&cluster, "h2", "")?;
+    cluster.host_sh("h2", "nft 'table inet theirs { chain passing { type filter hook forward priority 0; policy drop; }; }'")?;
+    cluster.says("net check", "Broken at route on h2")?;
+    cluster.host_sh("h2", "nft delete table inet theirs")?;
+    cluster.says("net check", "All is well")?;
     // The agent's connection still has its way.
     cluster.host_sh("h1", "ip route add 172.30.99.0/24 dev eth0 table 7 && ip rule add ipproto tcp table 7 && ip route add blackhole 172.30.99.2")?;
     named(&cluster, "Broken at route on h1", "no route to h2")
@@ -160,4 +167,12 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
         cluster.inside("web", "! ip route | grep mtu")?;
     }
     Ok(())
+}
+
+#[test]
+fn a_network_whose_mtu_is_too_large_for_its_nodes_works() -> Result<()> {
+    let cluster = web_and_db("--opt com.docker.network.driver.mtu=9000")?;
+    cluster
+        .inside("web", "ping -c 1 -w 10 -s 8000 10.77.0.5")
+        .map(drop)
 }

@@ -70,6 +70,18 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
         forge(&cluster, "far")? == "1 1\n",
         "far writes into the network"
     );
+    cluster.inside("far", "ip link del own")?;
+    // Nor does it read the network's frames, by having its node take them for answers.
+    let seen = captured(&cluster, || {
+        let send = "import socket\nfor port in 4789, 4788:\n s = socket.socket(type=socket.SOCK_DGRAM); s.bind((\"\", port)); s.sendto(b\"from-%d\" % port, (\"172.30.99.2\", 50000))";
+        cluster
+            .inside("far", &format!("/usr/bin/python3 -c '{send}'"))
+            .map(drop)
+    })?;
+    ensure!(
+        seen.contains("from-4788") && !seen.contains("from-4789"),
+        "{seen}"
+    );
     let own = format!(
         "run --rm {} sh -c 'timeout 1 nslookup -port=4789 made-by-hand 172.30.99.2; timeout 1 nslookup -port=4788 harmless 172.30.99.2; true'",
         busybox()
@@ -82,6 +94,23 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
     cluster.says("net check near db:80", "--allow 'near->db:80' net")?;
     cluster.typed("net check web db:80")?;
 
+    cluster.inside("db", "nft insert rule ip swarm-policy callers accept")?;
+    cluster.says("net check web db:80", "Mended at policy")?;
+    closed(&cluster, "near", &db[0])?;
+
+    // A task that waits for its turn in an update keeps its rights.
+    cluster.server("old", "h1", "--network net")?;
+    cluster.typed("network update --allow 'old->db:80' net")?;
+    let task = cluster.tasks("h1", "old")?.remove(0).id;
+    cluster.typed(
+        "service update -d --network-rm net --update-order start-first --reserve-memory 900g old",
+    )?;
+    cluster.typed("network update --allow 'near->db:81' net")?;
+    wait_until(PATIENCE, "db has the newest rules", || {
+        cluster.fetch("near", "db:81").map(Some)
+    })?;
+    cluster.sh("h1", &task, "timeout 5 wget -qO- http://db")?;
+
     // A new task of web is let in.
     cluster.typed("service update --force --update-monitor 1ms web")?;
     cluster.reaches("web", "db")?;
@@ -89,4 +118,37 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
     closed(&cluster, "web", "db")?;
     cluster.typed("network update --allow-all net")?;
     cluster.reaches("near", "db")
+}
+
+#[test]
+fn a_stack_has_its_policy_in_its_file() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let deploy = |command: &str, options: &str| {
+        let services = "{web: {image: nginx, deploy: {replicas: 0}}}";
+        let file = format!(
+            "{{version: '3.8', services: {services}, networks: {{default: {{driver_opts: {{{options}}}}}}}}}"
+        );
+        cluster.host_sh("h1", &format!("echo \"{file}\" | DOCKER_HOST=unix:///run/swarm/docker.sock {command} stack deploy -d -c - shop"))
+    };
+    let has = |rules: &str| {
+        let shown = cluster.typed("network inspect -f '{{json .Policy}}' shop_default")?;
+        let has = |rule| shown.replace("\\u003e", ">").contains(rule);
+        ensure!(
+            ["a->web:80", "b->web", "c->web"]
+                .iter()
+                .all(|rule| has(rule) == rules.contains(rule)),
+            "{shown}"
+        );
+        Ok(())
+    };
+    deploy("docker", "swarm.allow: 'a->web:80, b->web'")?;
+    has("a->web:80 b->web")?;
+    deploy("swarm", "swarm.allow: 'c->web'")?;
+    has("c->web")?;
+    cluster.typed("stack undo shop")?;
+    has("a->web:80 b->web")?;
+    deploy("swarm", "")?;
+    has("a->web:80 b->web")?;
+    ensure!(deploy("swarm", "swarm.allow: web").is_err());
+    Ok(())
 }

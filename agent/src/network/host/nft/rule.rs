@@ -115,6 +115,11 @@ impl Rule<'_> {
         self.load_address(false).is_inside(net)
     }
 
+    /// The source port.
+    pub fn source_port(&mut self, port: u16) -> &mut Self {
+        self.payload(2, 0, 2, REG).compare(0, &port.to_be_bytes())
+    }
+
     /// The destination port.
     pub fn destination_port(&mut self, port: u16) -> &mut Self {
         self.payload(2, 2, 2, REG).compare(0, &port.to_be_bytes())
@@ -230,12 +235,18 @@ impl Rule<'_> {
         self.connection(DIRECTION).compare(0, &[u8::from(!yes)])
     }
 
-    /// It belongs to no connection that is known: begins one, or (`strange`) has nothing to do with any.
-    pub fn is_new(&mut self, strange: bool) -> &mut Self {
+    /// It begins a connection.
+    pub fn is_new(&mut self) -> &mut Self {
+        self.has_state(1 << 3)
+    }
+
+    /// It belongs to no connection that is known, and begins none.
+    pub fn is_invalid(&mut self) -> &mut Self {
+        self.has_state(1)
+    }
+
+    fn has_state(&mut self, states: u32) -> &mut Self {
         const STATE: u32 = 0;
-        const INVALID: u32 = 1;
-        const NEW: u32 = 1 << 3;
-        let states = if strange { INVALID } else { NEW };
         self.connection(STATE)
             .mask(&states.to_ne_bytes())
             .compare(1, &0u32.to_ne_bytes())
