@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use nix::net::if_::if_nametoindex;
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::{GenericResource, NodeDescription, Platform, Resources};
 use tokio::sync::watch;
@@ -19,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::network::host::changes::HostChanges;
 use super::network::host::family::address;
-use super::network::host::netlink::{DUMP, Request, Socket, attribute};
+use super::network::host::netlink::{DUMP, Request, Socket, as_u32, attribute};
 use super::network::host::ports::Taken;
-use crate::network::Dataplane;
+use crate::network::{Dataplane, OWN_LINKS};
 use crate::timing::PORTS_INTERVAL;
 
 /// A bridge has 1023 ports: one for each task, and some for the subnets of a network.
@@ -264,11 +265,21 @@ async fn routes(socket: &Arc<Socket>, own: Vec<String>) -> Result<Vec<String>, D
         let mut request = Request::default();
         // Of all address families.
         request.message(libc::RTM_GETROUTE, DUMP, &[0; 12]);
-        let routes = socket.dump(&request, destination);
+        // After a restart, nobody has said yet which subnets are on these.
+        let ours = OWN_LINKS.map(|name| if_nametoindex(name).ok());
+        let is_foreign = |link: Option<&[u8]>| {
+            link.and_then(as_u32)
+                .is_none_or(|link| !ours.contains(&Some(link)))
+        };
+        let routes = socket.dump(&request, |route| {
+            destination(route).filter(|_| is_foreign(attribute(&route[12..], libc::RTA_OIF)))
+        });
         found.extend(routes.map_err(netlink("routes"))?);
         let mut request = Request::default();
         request.message(libc::RTM_GETADDR, DUMP, &[0; 8]);
-        let subnets = socket.dump(&request, subnet);
+        let subnets = socket.dump(&request, |address| {
+            subnet(address).filter(|_| is_foreign(address.get(4..8)))
+        });
         found.extend(subnets.map_err(netlink("addresses"))?);
         Ok(found)
     });

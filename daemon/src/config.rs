@@ -95,6 +95,11 @@ pub fn generic_resources(lines: &[String]) -> Vec<GenericResource> {
     found
 }
 
+fn missing(key: &str, path: Option<&Path>, flags: AccessFlags) -> Option<String> {
+    let error = access(path?, flags).err()?;
+    Some(format!("{key}: {}: {}", path?.display(), error.desc()))
+}
+
 /// A settings file that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -122,13 +127,23 @@ impl File {
     /// # Errors
     /// It cannot be read, or has bad values: all of them are named.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        Self::read(path, |file| file.missing_runtime().into_iter().collect())
+    }
+
+    /// The same, and it looks for the files of the web page too. Without those, `swarmd` still starts.
+    ///
+    /// # Errors
+    /// As [`File::load`].
+    pub fn check(path: &Path) -> Result<Self, ConfigError> {
+        Self::read(path, Self::missing_files)
+    }
+
+    fn read(path: &Path, more: impl Fn(&Self) -> Vec<String>) -> Result<Self, ConfigError> {
         match std::fs::read_to_string(path) {
-            Ok(text) => Self::parse(&text)
-                .and_then(Self::checked)
-                .map_err(|problems| ConfigError::Invalid {
-                    path: path.to_owned(),
-                    problems,
-                }),
+            Ok(text) => Self::parse_with(&text, more).map_err(|problems| ConfigError::Invalid {
+                path: path.to_owned(),
+                problems,
+            }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Self::default()),
             Err(source) => Err(ConfigError::Read {
                 path: path.to_owned(),
@@ -138,19 +153,33 @@ impl File {
     }
 
     /// What only this machine can tell: tasks would find out one by one.
-    fn checked(self) -> Result<Self, String> {
-        if let Some(runtime) = self
-            .oci_runtime
-            .as_deref()
-            .filter(|path| *path != "builtin")
-        {
-            access(runtime, AccessFlags::X_OK)
-                .map_err(|error| format!("oci-runtime: {runtime}: {}", error.desc()))?;
-        }
-        Ok(self)
+    fn missing_runtime(&self) -> Option<String> {
+        let path = self.oci_runtime.as_deref().map(Path::new);
+        missing(
+            "oci-runtime",
+            path.filter(|path| path.is_absolute()),
+            AccessFlags::X_OK,
+        )
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    fn missing_files(&self) -> Vec<String> {
+        let of_page = [
+            ("dashboard-certificate", &self.dashboard_certificate),
+            ("dashboard-key", &self.dashboard_key),
+        ];
+        let of_page = of_page.map(|(key, path)| missing(key, path.as_deref(), AccessFlags::R_OK));
+        of_page
+            .into_iter()
+            .chain([self.missing_runtime()])
+            .flatten()
+            .collect()
+    }
+
+    /// `more` finds what is wrong beyond the text.
+    pub(crate) fn parse_with(
+        text: &str,
+        more: impl Fn(&Self) -> Vec<String>,
+    ) -> Result<Self, String> {
         let all: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
         let mut problems = Vec::new();
         // Each key by itself, so that one that is wrong hides no other.
@@ -234,13 +263,29 @@ impl File {
             };
             if !line
                 .split_once('=')
-                .is_some_and(|(kind, value)| good(kind) && good(value))
+                .is_some_and(|(kind, value)| good(kind) && good(value) && !value.starts_with('-'))
             {
                 problems.push(format!(
                     "generic-resources: {line:?} is neither \"gpu=NAME\" nor \"ssd=3\""
                 ));
             }
         }
+        let listens = [
+            ("docker-listen", file.docker_listen),
+            ("cluster-listen", file.cluster_listen),
+            ("metrics-listen", file.metrics_listen),
+        ];
+        for (at, (key, own)) in listens.into_iter().enumerate() {
+            for (other_key, other) in &listens[..at] {
+                if let (Some(own), Some(other)) = (own, other)
+                    && own.port() == other.port()
+                    && (own == *other || own.ip().is_unspecified() || other.ip().is_unspecified())
+                {
+                    problems.push(format!("{key}: {other_key} has port {} too", own.port()));
+                }
+            }
+        }
+        problems.extend(more(&file));
         if problems.is_empty() {
             Ok(file)
         } else {
@@ -253,19 +298,37 @@ impl File {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<File, String> {
+        File::parse_with(text, |_| Vec::new())
+    }
+
+    #[test]
+    fn what_is_wrong_on_this_machine_is_told_with_the_rest() {
+        let text = r#"
+            oci-runtime = "/nowhere"
+            dashboard-certificate = "/nowhere"
+            dashboard-key = "/nowhere"
+            generic-resources = ["ssd=-3"]
+            docker-listen = "0.0.0.0:2376"
+            metrics-listen = "127.0.0.1:2376"
+        "#;
+        let problems = File::parse_with(text, File::missing_files).unwrap_err();
+        assert_eq!(problems.lines().count(), 5, "{problems}");
+    }
+
     #[test]
     fn an_empty_file_has_the_defaults() {
-        assert_eq!(File::parse("").unwrap(), File::default());
+        assert_eq!(parse("").unwrap(), File::default());
     }
 
     #[test]
     fn every_bad_value_is_reported() {
-        let problems = File::parse(
+        let problems = parse(
             "insecure-registries = [\"http://a/\"]\nregistry-mirrors = [\"a\"]\noci-runtime = \"crun\"\ncgroup-parent = \"x\"\ndocker-names = [\"a b\"]\nlog-max-files = 0\n",
         )
         .unwrap_err();
         assert_eq!(problems.lines().count(), 6, "{problems}");
-        let problems = File::parse(
+        let problems = parse(
             "log-max-files = \"many\"\ninsecure-registry = []\nlog-max-size = 1\ndocker-listen = \"x\"\n",
         )
         .unwrap_err();
@@ -293,6 +356,6 @@ mod tests {
 
     #[test]
     fn an_unknown_key_is_refused() {
-        assert!(File::parse("insecure-registry = []").is_err());
+        assert!(parse("insecure-registry = []").is_err());
     }
 }

@@ -142,7 +142,7 @@ impl Figures {
                 }
             },
             "/health" => (StatusCode::OK, "text/plain", "swarmd runs\n".to_owned()),
-            "/ready" => match self.trouble() {
+            "/ready" => match self.trouble().await {
                 None => (StatusCode::OK, "text/plain", "ready\n".to_owned()),
                 Some(trouble) => (
                     StatusCode::SERVICE_UNAVAILABLE,
@@ -164,11 +164,13 @@ impl Figures {
     }
 
     /// What keeps this node from doing its part.
-    fn trouble(&self) -> Option<String> {
+    async fn trouble(&self) -> Option<String> {
         let info = self.node.info();
+        let has_leader = self.node.ask_manager(|manager| manager.raft().has_leader());
+        let serves = info.control_available && has_leader.await == Some(true);
         match info.state() {
             _ if !info.error.is_empty() => Some(info.error),
-            LocalState::Active if info.role() == NodeRole::Manager && !info.control_available => {
+            LocalState::Active if info.role() == NodeRole::Manager && !serves => {
                 Some("the manager is being prepared, or hears no leader".to_owned())
             }
             LocalState::Active => None,
@@ -179,14 +181,14 @@ impl Figures {
 
     async fn text(&self) -> String {
         let mut scrape = Scrape::default();
-        self.of_node(&mut scrape);
+        self.of_node(&mut scrape).await;
         self.of_containers(&mut scrape).await;
         self.of_networks(&mut scrape).await;
         self.of_manager(&mut scrape).await;
         scrape.text()
     }
 
-    fn of_node(&self, scrape: &mut Scrape) {
+    async fn of_node(&self, scrape: &mut Scrape) {
         let info = self.node.info();
         let role = match info.role() {
             _ if info.node_id.is_empty() => "none",
@@ -200,8 +202,9 @@ impl Figures {
             ("role", role.to_owned()),
         ];
         set(&scrape.gauge("swarm_node_info", "This node"), &labels, 1);
+        let is_ready = self.trouble().await.is_none();
         let ready = scrape.gauge("swarm_node_ready", "Whether this node does its part");
-        set(&ready, &Vec::new(), u64::from(self.trouble().is_none()));
+        set(&ready, &Vec::new(), u64::from(is_ready));
         let size = scrape.gauge("swarm_disk_bytes", "Size of the disk that swarmd writes to");
         let free = scrape.gauge("swarm_disk_free_bytes", "What is left of it");
         for disk in info.disks {
@@ -350,9 +353,9 @@ impl Figures {
         set(&leads, &none, u64::from(leadership.is_leader));
         let knows = scrape.gauge(
             "swarm_raft_has_leader",
-            "Whether this manager knows a leader",
+            "Whether this manager hears a leader",
         );
-        set(&knows, &none, u64::from(leadership.leader.is_some()));
+        set(&knows, &none, u64::from(raft.has_leader()));
         set(
             &scrape.gauge("swarm_raft_term", "Term of the raft group"),
             &none,

@@ -25,7 +25,7 @@ pub fn daemon_config(data: &[u8]) {
 }
 
 fn settings_file(text: &str) {
-    match File::parse(text) {
+    match File::parse_with(text, |_| Vec::new()) {
         Ok(file) => {
             assert!(file.log_max_files != Some(0));
             assert!(file.log_max_size.is_none_or(|size| size >= 64 << 10));

@@ -60,7 +60,14 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if args.check_config {
-        return match File::load(&args.config) {
+        return match File::check(&args.config) {
+            Ok(_) if !args.config.exists() => {
+                println!(
+                    "{} is not there: all settings have their defaults",
+                    args.config.display()
+                );
+                ExitCode::SUCCESS
+            }
             Ok(_) => {
                 println!("{} is good", args.config.display());
                 ExitCode::SUCCESS

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt as _, stream};
 use swarm_manager::clock::{Clock, since_epoch};
+use swarm_proto::image::ImageRef;
 use swarm_proto::v1::insight_server::Insight;
 use swarm_proto::v1::{
     CheckNetworksRequest, CheckNetworksResponse, EventsRequest, EventsResponse, ExplainRequest,
@@ -207,6 +208,9 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
         changes.extend((0..new.count).map(|_| Change::Add(resources)));
     }
     for service in &request.services {
+        if let (false, Err(error)) = (service.image.is_empty(), ImageRef::parse(&service.image)) {
+            return Err(Status::invalid_argument(error.to_string()));
+        }
         changes.push(Change::Service {
             id: resolved(state, ObjectKind::Service, &service.r#ref)?,
             image: service.image.clone(),
@@ -313,7 +317,7 @@ impl<P: Place> Insight for InsightService<P> {
             // Whatever else is wrong waits for this.
             told.well = false;
             told.code = why::QUORUM_LOST.to_owned();
-            told.summary = format!("{}; as of then: {}", seen.outdated, told.summary);
+            told.summary = format!("{}; as last known: {}", seen.outdated, told.summary);
             told.advice
                 .insert(0, why::advice_for(why::QUORUM_LOST, "", ""));
             told.outdated = seen.outdated;

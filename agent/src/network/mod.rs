@@ -59,6 +59,9 @@ use tokio::sync::watch;
 
 use crate::owner::Owner;
 
+/// Links in the namespace of the host that all nodes have alike.
+pub(crate) const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];
+
 /// Runs the helper that this process was started as, `names` or `tunnel`; `None` if it is neither.
 #[must_use]
 pub fn reexec() -> Option<ExitCode> {

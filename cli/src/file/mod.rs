@@ -67,7 +67,7 @@ pub struct Inspect {
     pretty: bool,
     /// Names or IDs
     #[arg(required = true, value_name = "NAME")]
-    names: Vec<String>,
+    files: Vec<String>,
 }
 
 /// List them
@@ -85,7 +85,7 @@ pub struct Ls {
 pub struct Rm {
     /// Names or IDs
     #[arg(required = true, value_name = "NAME")]
-    names: Vec<String>,
+    files: Vec<String>,
 }
 
 /// Replace what it holds, and the tasks of the services that use it, by their update rules
@@ -262,7 +262,7 @@ fn has(service: &Service, kind: ObjectKind, id: &str) -> bool {
 }
 
 async fn rm(flags: Rm, kind: ObjectKind, daemon: &Daemon) -> Result {
-    removal::each(&flags.names, async |name| {
+    removal::each(&flags.files, async |name| {
         let request = RemoveFileRequest { r#ref: name };
         let mut control = daemon.control();
         match kind {
@@ -309,7 +309,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
         return Err("--format is incompatible with human friendly format".into());
     }
     let (mut found, mut missing): (Vec<Found>, _) = (Vec::new(), Vec::new());
-    for name in &flags.names {
+    for name in &flags.files {
         match find(daemon, kind, name).await {
             Ok(one) => found.push(one),
             Err(status) if status.code() == Code::NotFound => {

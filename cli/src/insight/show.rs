@@ -21,6 +21,7 @@ pub struct Show {
     /// "service", "task", "node", "network", "secret" or "config"
     kind: String,
     /// Its name then, or its ID
+    #[arg(id = "what", value_name = "NAME")]
     name: String,
 }
 

@@ -1,12 +1,12 @@
 //! Objects as they were, put together from the journal: it has each object as it was before each of its changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use swarm_manager::control::shown;
-use swarm_proto::v1::{Object, ObjectChange, ObjectKind, Task, object};
+use swarm_proto::v1::{Object, ObjectChange, ObjectKind, Task, TaskState, object};
 use swarm_store::{AnyObject, State};
 use tonic::Status;
 
@@ -68,6 +68,8 @@ pub async fn object_at(
     // The first change after that time has it as it was before; a later one what it leaves out.
     let found: Arc<Mutex<Seen>> = Arc::default();
     let (sink, wanted) = (Arc::clone(&found), reference.to_owned());
+    // Others may have had the name later, and ended tasks earlier.
+    let mut others = HashSet::new();
     let reading = journal.read(at, move |page| {
         for entry in page.entries {
             if time_of(&entry) <= at {
@@ -78,9 +80,14 @@ pub async fn object_at(
             let known = found.first().map(|(id, _)| id.clone());
             let is_it = match known {
                 Some(id) => event.id == id,
-                None => {
-                    event.kind() == kind && (event.name == wanted || event.id.starts_with(&wanted))
+                None if event.kind() != kind => false,
+                None if event.name == wanted => {
+                    if entry.before.as_ref().is_none_or(is_ended_task) {
+                        others.insert(event.id.clone());
+                    }
+                    !others.contains(&event.id)
                 }
+                None => event.id.starts_with(&wanted),
             };
             if is_it {
                 found.push((event.id, entry.before));
@@ -102,6 +109,10 @@ pub async fn object_at(
         .rev()
         .find_map(|(_, object)| object.filter(has_spec));
     Ok(whole(first, now.as_ref().or(later.as_ref())))
+}
+
+fn is_ended_task(object: &Object) -> bool {
+    matches!(&object.object, Some(object::Object::Task(task)) if task.state() > TaskState::Running)
 }
 
 fn has_spec(object: &Object) -> bool {

@@ -4,10 +4,16 @@
 pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
     let has = |word: &str| text.contains(word);
     match code {
-        "no-suitable-node" if has("its volumes are on") && has("drained") => "`swarm node drain --force` stops it until the node is active again, and keeps its volumes".to_owned(),
-"no-suitable-node" if has("its volumes are on") => {
+        "no-suitable-node" if has("its volumes are on") && has("drained") => {
+            "`swarm node drain --force` stops it until the node is active again, and keeps its volumes".to_owned()
+        }
+        "no-suitable-node" if has("its volumes are on") => {
             "start that node again; or give up what is on it, as said above".to_owned()
         }
+        // Before constraints: they may be meant, and leave the one node on which the port is taken.
+        "no-suitable-node" if has(" port ") => format!(
+            "stop what has the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
+        ),
         "no-suitable-node" if has("constraint") => format!(
             "give a node what is asked for (`swarm node update --label-add KEY=VALUE NODE`), or ask for less (`swarm service update --constraint-rm … {service}`)"
         ),
@@ -20,9 +26,6 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         "no-suitable-node" if has("down") => {
             "start the nodes that are down, or join new ones: `swarm join-token worker`".to_owned()
         }
-        "no-suitable-node" if has("port") => format!(
-            "stop what has the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
-        ),
         "image-not-found" => format!(
             "check the name and the tag, then `swarm service update --image IMAGE {service}`"
         ),

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_manager::orchestrator::view::is_wanted;
+use swarm_manager::clock::since_epoch;
+use swarm_manager::orchestrator::view::{created_at, ended_by_itself, is_wanted};
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     ExplanationPart, PublishMode, RunState, Service, Task, TaskState, UpdateState,
 };
 
-use super::slot::{Situation, by_age, details, ending, situation};
+use super::slot::{Situation, by_age, details, ending, next_task, nodes, situation};
 use super::{Explained, Said, View, advice_for, bad, good};
 use crate::words::{self, count, lasting};
 
@@ -153,10 +154,20 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<Stopped> {
         _ => return None,
     };
     // The managers name the task that failed; people want to know how.
-    let failed = view
-        .state
-        .tasks_of_service(&service.id)
-        .find(|task| status.message.contains(&task.id) && task.state() > TaskState::Running);
+    let is_named =
+        |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
+    // When a rollback is complete they no longer do.
+    let before = service.history.last().filter(|_| taken_back);
+    let began = before
+        .and_then(|before| before.since.as_ref())
+        .map(since_epoch);
+    let was_taken_back = |task: &Task| {
+        began.is_some_and(|began| created_at(task) >= began)
+            && task.spec_version != service.spec_version
+            && ended_by_itself(task)
+    };
+    let mut tasks = view.state.tasks_of_service(&service.id);
+    let failed = tasks.find(|task| is_named(task) || was_taken_back(task));
     let why = match failed {
         Some(task) => ending(task).1,
         None => status.message.clone(),
@@ -234,6 +245,12 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
     told.parts.push(wanted(view, service));
     told.parts.extend(run(service));
     told.parts.extend(update(view, service));
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
+    let fits_nowhere = matches!(mode, Some(Mode::Global(_))) && standing.wanted == 0;
+    if fits_nowhere {
+        told.parts
+            .push(bad("nodes", "none fits", nodes(view, &next_task(service))));
+    }
     let closed = closed_ports(view, service);
     if !closed.is_empty() {
         told.parts
@@ -258,6 +275,7 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             let running = standing.running;
             format!("{running} of {} run; {task} {}", standing.wanted, now.text)
         }
+        (None, None) if fits_nowhere => format!("{name} has no task: no node fits"),
         (None, None) if standing.wanted == 0 => format!("{name} is to have no task"),
         (None, None) if !closed.is_empty() => format!("all tasks run, but {}", closed[0]),
         (None, None) if held.is_some() => {

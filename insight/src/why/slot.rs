@@ -9,7 +9,7 @@ use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, updated_at,
 };
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
-use swarm_proto::v1::{RestartCondition, RestartPolicy, Task, TaskState, TaskStatus};
+use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState, TaskStatus};
 
 use super::{Explained, Said, View, advice_for, bad, good, service};
 use crate::words::{self, count, lasting, span};
@@ -353,8 +353,17 @@ pub(crate) fn details(
     (lines, said)
 }
 
+/// As much of a new task of this service as the scheduler looks at.
+pub(super) fn next_task(service: &Service) -> Task {
+    Task {
+        service_id: service.id.clone(),
+        spec: service.spec.as_ref().and_then(|spec| spec.task.clone()),
+        ..Task::default()
+    }
+}
+
 /// Each node with its reason; those with the same one together.
-fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
+pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
     let mut by_reason: Vec<(String, Vec<String>)> = Vec::new();
     let mut asked = view.scheduler().obstacles(task);
     asked.sort_by_key(|(node, _)| node.hostname());
@@ -438,7 +447,13 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
         let host = words::host(view.state, &task.node_id);
         let mut placed = good("node", format!("{host}{ago}"));
         // As the others are now: what was so then, nobody remembers.
-        let others = view.scheduler().obstacles(task).into_iter();
+        // Constraints change without a new task.
+        let newest = service.and_then(|service| next_task(service).spec);
+        let asked = Task {
+            spec: newest.or_else(|| task.spec.clone()),
+            ..Task::clone(task)
+        };
+        let others = view.scheduler().obstacles(&asked).into_iter();
         let others = others.filter(|(node, _)| node.id != task.node_id);
         placed.lines = others
             .take(NODES_SHOWN)

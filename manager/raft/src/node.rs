@@ -440,6 +440,12 @@ impl RaftNode {
         self.group.progress()
     }
 
+    /// Whether it has heard a leader lately, or leads and has heard a quorum. Who led last is remembered for longer.
+    #[must_use]
+    pub fn has_leader(&self) -> bool {
+        self.group.leadership.borrow().leader.is_some() && !self.group.in_doubt()
+    }
+
     /// Term and index of the last entry of its log. Of two members, the one with the greater pair has more.
     #[must_use]
     pub fn last_entry(&self) -> (u64, u64) {

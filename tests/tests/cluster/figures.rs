@@ -176,3 +176,22 @@ fn logs_go_where_their_driver_says() -> Result<()> {
     ensure!(cluster.swarm("h1", &["logs", "own"])? == "here\n");
     Ok(())
 }
+
+#[test]
+fn a_manager_without_a_quorum_is_not_ready() -> Result<()> {
+    let mut cluster = Cluster::up(2, 2)?;
+    cluster.host_sh("h1", &format!("echo '{SETTING}' >>/etc/swarm/swarmd.toml"))?;
+    cluster.stop("h1")?;
+    cluster.start("h1")?;
+    let says = |cluster: &Cluster, status: u16, has_leader: u8| {
+        let ask = format!(
+            "curl -si 127.0.0.1:9323/ready | grep '^HTTP/1.1 {status}' && curl -s 127.0.0.1:9323/metrics | grep '^swarm_raft_has_leader {has_leader}'"
+        );
+        wait_until(PATIENCE, &ask, || cluster.host_sh("h1", &ask).map(Some))
+    };
+    says(&cluster, 200, 1)?;
+    cluster.kill("h2")?;
+    says(&cluster, 503, 0)?;
+    cluster.start("h2")?;
+    says(&cluster, 200, 1).map(drop)
+}

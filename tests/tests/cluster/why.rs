@@ -298,3 +298,29 @@ fn what_would_happen_is_told_and_what_has_happened_is_remembered() -> Result<()>
     }
     Ok(())
 }
+
+#[test]
+fn a_rollback_and_a_global_service_without_a_node_have_their_causes() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    let typed = |line: &str| cluster.host_sh("h1", line);
+    typed("swarm service create -d --name each --mode global --constraint node.labels.x==y nginx")?;
+    let text = why_says(&cluster, "h1", &["each"], "no node fits")?;
+    ensure!(text.contains("h1: node.labels.x==y"), "{text}");
+
+    typed("swarm service create -q --name web --stop-signal KILL busybox sleep 1000")?;
+    let first = cluster.tasks("h1", "web")?.remove(0).id;
+    let before = typed("date -u +%Y-%m-%dT%H:%M:%S.%NZ")?;
+    let update =
+        "--update-order start-first --update-failure-action rollback --rollback-monitor 1ms";
+    typed(&format!(
+        "! swarm service update -q {update} --args 'sh -c \"exit 7\"' web"
+    ))?;
+    let text = typed("swarm why web")?;
+    ensure!(text.contains("taken back: exit code 7"), "{text}");
+    // The first that is told of this name afterwards is that another task has got it.
+    let then = typed(&format!(
+        "swarm show -f '{{{{.ID}}}}' task web.1 --at {before}"
+    ))?;
+    ensure!(then.trim() == first, "{then}");
+    Ok(())
+}

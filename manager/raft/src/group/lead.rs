@@ -156,7 +156,7 @@ impl Group {
 
     /// Whether there has been no leader for so long that this member may have been taken out of
     /// the group meanwhile: nobody tells it.
-    pub(super) fn in_doubt(&self) -> bool {
+    pub(crate) fn in_doubt(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state.is_leader() {

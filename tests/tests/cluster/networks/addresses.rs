@@ -195,3 +195,17 @@ fn a_stack_has_its_addresses_and_its_file_may_name_a_subnet_that_was_added() -> 
         .says("status", "its policy names web, and no such service")
         .map(drop)
 }
+
+#[test]
+fn a_node_that_starts_again_does_not_take_its_own_routes_for_somebody_elses() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    cluster.server("web", "h2", "--publish 8080:80")?;
+    cluster.kill("h2")?;
+    // By this route the test knows a description that was read after the start.
+    cluster.host_sh("h2", "ip route add 10.88.0.0/24 dev eth0")?;
+    cluster.typed("network create --subnet 10.88.0.0/24 net")?;
+    cluster.start("h2")?;
+    let told = cluster.says("status", "overlaps the route 10.88.0.0/24")?;
+    ensure!(!told.contains("10.255."), "{told}");
+    Ok(())
+}
