@@ -145,6 +145,7 @@ impl Forwarding {
     /// the other changes nothing. An address that any live row places here is never sent elsewhere.
     #[must_use]
     pub fn plan<'a>(endpoints: impl IntoIterator<Item = &'a EndpointEntry>, here: IpAddr) -> Self {
+        // The Ethernet address goes with the first address, so a row that loses that one loses all.
         let mut best = BTreeMap::new();
         for endpoint in endpoints {
             let (Some(addr), Ok(vtep)) = (endpoint_addr(endpoint), endpoint.vtep.parse()) else {
@@ -155,20 +156,25 @@ impl Forwarding {
                 continue;
             }
             let rank = (!endpoint.draining, endpoint.ready);
-            let found = (rank, (vtep, mac_of(addr)));
-            for addr in endpoint.addrs() {
-                let row = best.entry((endpoint.vni, addr)).or_insert(found);
-                if rank > row.0 {
-                    *row = found;
-                }
+            let found = (rank, vtep, endpoint);
+            let row = best.entry((endpoint.vni, addr)).or_insert(found);
+            if rank > row.0 {
+                *row = found;
             }
         }
-        Self(
-            best.into_iter()
-                .filter(|(_, (_, (vtep, _)))| *vtep != here)
-                .map(|(place, (_, way))| (place, way))
-                .collect(),
-        )
+        // The better row comes later, and counts where two have the same second address.
+        let mut rows: Vec<_> = best.into_iter().collect();
+        rows.sort_by_key(|(_, (rank, ..))| *rank);
+        let mut ways = BTreeMap::new();
+        for ((vni, first), (_, vtep, endpoint)) in rows {
+            ways.extend(
+                endpoint
+                    .addrs()
+                    .map(|addr| ((vni, addr), (vtep, mac_of(first)))),
+            );
+        }
+        ways.retain(|_, (vtep, _)| *vtep != here);
+        Self(ways)
     }
 
     /// Without IPv6. Rows of the ingress network have such addresses, and nobody there asks for neighbours.
@@ -753,6 +759,22 @@ mod tests {
         let both = Forwarding::plan([&old, &new], here());
         assert_eq!(both, Forwarding::plan([&new, &old], here()));
         assert!(both.changes(&Forwarding::plan([&new], here())).is_empty());
+    }
+
+    #[test]
+    fn nor_does_its_other_address_lead_the_moved_one_astray() {
+        let with = |addr6: &str, row| EndpointEntry {
+            addr6: addr6.into(),
+            ..row
+        };
+        let old = with("fd00::1/64", endpoint(5, 2, false, true));
+        for vtep in [1, 3] {
+            let new = with("fd00::2/64", endpoint(5, vtep, true, false));
+            assert_eq!(
+                Forwarding::plan([&old, &new], here()),
+                Forwarding::plan([&new], here())
+            );
+        }
     }
 
     #[test]
