@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use swarm_agent::attachments::Attachments;
+use swarm_agent::containers::Containers;
 use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
 use swarm_agent::network::Dataplane;
 use swarm_agent::relay::Relay;
@@ -57,6 +58,8 @@ pub struct Environment {
     pub dataplane: Arc<dyn Dataplane>,
     /// Persons' own containers on the cluster's networks.
     pub attachments: Attachments,
+    /// Persons' own containers; none on a node without a machine of its own.
+    pub containers: Option<Containers>,
     /// Docker's API on TCP.
     pub remote: Remote,
     /// Where connections to this node's API go that managers ask for.

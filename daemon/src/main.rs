@@ -213,6 +213,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         journal_max: swarm_insight::journal::BYTES_MAX,
         runtime,
         volumes: Arc::new(containers.clone()),
+        containers: Some(containers.clone()),
         dataplane,
         attachments,
         relay,

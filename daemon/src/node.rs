@@ -458,6 +458,15 @@ impl Node {
             return None;
         }
         let mut left = Vec::new();
+        if let Some(own) = &self.on.containers {
+            match tokio::time::timeout(CLEAN_MAX, own.leave_swarm()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => left.push(error.to_string()),
+                Err(_) => left.push(format!(
+                    "a container stays on its network for {CLEAN_MAX:?}"
+                )),
+            }
+        }
         let containers = async {
             for container in self.on.runtime.list().await? {
                 if !matches!(container.owner, Owner::Container(_)) {

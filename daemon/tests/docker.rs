@@ -110,6 +110,7 @@ impl Engine {
             dataplane,
             volumes: Arc::new(swarm_agent::volumes::NoVolumes),
             attachments,
+            containers: Some(containers.clone()),
             remote: Default::default(),
             relay,
         };

@@ -62,6 +62,7 @@ async fn start_with(
         runtime,
         volumes: Arc::new(swarm_agent::volumes::NoVolumes),
         attachments: Default::default(),
+        containers: None,
         remote: Default::default(),
         relay: Default::default(),
         dataplane: Arc::clone(dataplane) as Arc<dyn Dataplane>,

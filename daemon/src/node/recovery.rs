@@ -491,6 +491,17 @@ fn valid_again(cluster: &Cluster) -> Vec<String> {
         "The join tokens are those of the backup; `swarm join-token --rotate` makes new ones."
             .to_owned(),
     ];
+    if cluster
+        .root_ca
+        .as_ref()
+        .is_some_and(|root| root.next.is_some())
+    {
+        warnings.push(
+            "The root was being rotated, and the tokens change when that ends. If the line above is \
+             refused, do not leave the swarm: `swarm join-token worker` prints the new one."
+                .to_owned(),
+        );
+    }
     if !cluster.unlock_key.is_empty() {
         warnings.push(
             "This manager is locked with the key of the backup. Run `swarm unlock-key` before it \

@@ -363,9 +363,7 @@ impl Restoring {
 
     /// The next task is of another service.
     fn leave_family(&mut self) {
-        if let Some(family) = self.family.take()
-            && !family.id.is_empty()
-        {
+        if let Some(family) = self.family.take() {
             let tasks_by_service = &mut self.state.tasks_by_service;
             tasks_by_service.insert(family.id, family.tasks);
         }

@@ -203,6 +203,7 @@ impl Machine {
             journal_max: 0,
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime)),
             attachments: Default::default(),
+            containers: None,
             volumes: Arc::new(NoVolumes),
             remote: Default::default(),
             relay: Default::default(),

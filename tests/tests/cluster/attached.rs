@@ -83,3 +83,31 @@ fn a_persons_container_is_a_full_member_of_an_attachable_network() -> Result<()>
         Ok((!removed.contains("held")).then_some(()))
     })
 }
+
+#[test]
+fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    docker(
+        &cluster,
+        "h1",
+        "network create -d overlay --attachable --subnet 10.77.0.0/24 open",
+    )?;
+    docker(
+        &cluster,
+        "h2",
+        &format!("run -d --name own --network open {}", nginx()),
+    )?;
+    // From here on the manager has what it has read from a snapshot.
+    cluster.swarm("h1", &["recover", "--force"])?;
+    cluster.swarm("h2", &["leave"])?;
+    let addresses = docker(&cluster, "h2", "exec own ip address")?;
+    ensure!(!addresses.contains("10.77."), "{addresses}");
+    cluster.host_sh("h2", "! ss -uln | grep :4789")?;
+    wait_until(PATIENCE, "the node is removed", || {
+        docker(&cluster, "h1", "node rm -f h2").map(Some)
+    })?;
+    wait_until(PATIENCE, "the network is free", || {
+        docker(&cluster, "h1", "network rm open").map(Some)
+    })
+    .map(drop)
+}

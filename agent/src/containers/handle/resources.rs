@@ -276,6 +276,26 @@ impl Containers {
             .await
     }
 
+    /// Takes every container off the networks of the swarm that this node has left: their addresses will be others'.
+    ///
+    /// # Errors
+    /// The first container that could not be taken off. The others are all the same.
+    pub async fn leave_swarm(&self) -> Result<()> {
+        let mut result = Ok(());
+        for view in self.list().iter().filter(|view| view.task.is_none()) {
+            let endpoints = view
+                .container
+                .networking
+                .iter()
+                .flat_map(|one| &one.endpoints);
+            for endpoint in endpoints.filter(|endpoint| !endpoint.attachment.is_empty()) {
+                let left = self.disconnect(&view.docker_id, &endpoint.network_id, true);
+                result = result.and(left.await);
+            }
+        }
+        result
+    }
+
     fn volume_view(&self, volume: Volume) -> VolumeView {
         VolumeView {
             path: self.0.volumes.path(&volume.name),
