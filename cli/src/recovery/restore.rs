@@ -61,7 +61,7 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     }
     output::line(&format!(
         "Swarm restored with {objects}. This node is its only manager.\n\n\
-         On new nodes, and on those that are left, run:\n\n    swarm join --token {} {}\n\n\
+         On new nodes, and on those that are left and do not become Ready by themselves, run:\n\n    swarm join --token {} {}\n\n\
          Then `swarm node promote` some of them, and `swarm rebalance`.",
         done.token, done.addr
     ))?;
