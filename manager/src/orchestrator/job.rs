@@ -162,7 +162,7 @@ fn on_nodes<'a>(
 ) -> (Vec<Slot<'a>>, u64) {
     let spec = pass.service.spec.as_ref();
     let is_over = run.state() != RunState::Running && spec.is_some_and(|s| s.schedule.is_some());
-    let mut places: HashMap<&str, Tasks<'a>> = HashMap::new();
+    let mut places: BTreeMap<&str, Tasks<'a>> = BTreeMap::new();
     for task in present {
         places.entry(&task.node_id).or_default().push(task);
     }
@@ -182,6 +182,14 @@ fn on_nodes<'a>(
             let before = earlier.iter().filter(|task| task.node_id == node.id);
             slots.push(pass.fill(place, before.copied().collect()));
         }
+    }
+    // Their nodes were removed.
+    for task in places
+        .into_values()
+        .flatten()
+        .filter(|task| is_wanted(task))
+    {
+        pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
     }
     // Without a node that takes it, it waits for one.
     let wanted = slots.len().max(1) as u64;

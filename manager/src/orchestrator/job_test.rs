@@ -160,3 +160,18 @@ fn first_tasks_wait_for_another_service_and_say_so() {
     world.settle_for(60);
     assert_eq!(world.running("web").len(), 2);
 }
+
+#[test]
+fn the_task_of_a_global_job_goes_with_its_node() {
+    let mut world = World::new(2);
+    world.service("s", 1, |service| {
+        service.spec.as_mut().unwrap().mode = Some(ServiceMode {
+            mode: Some(service_mode::Mode::GlobalJob(GlobalJob {})),
+        });
+    });
+    world.settle();
+    let node = world.running("s")[0].node_id.clone();
+    world.remove_node(&node);
+    world.managers();
+    assert!(world.tasks("s").iter().all(|task| task.node_id != node));
+}
