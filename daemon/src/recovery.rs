@@ -31,7 +31,7 @@ pub(crate) fn service(node: &Arc<Node>) -> RecoveryServer<Service> {
 }
 
 impl Service {
-    /// What a step owns that outlives its call.
+    /// The node and the message, for work that goes on if its client goes.
     fn owned<T>(&self, request: Request<T>) -> (Arc<Node>, T) {
         (Arc::clone(&self.0), request.into_inner())
     }

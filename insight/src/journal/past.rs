@@ -68,7 +68,7 @@ pub async fn object_at(
     // The first change after that time has it as it was before; a later one what it leaves out.
     let found: Arc<Mutex<Seen>> = Arc::default();
     let (sink, wanted) = (Arc::clone(&found), reference.to_owned());
-    // Others may have had the name later, and ended tasks earlier.
+    // Objects of this name that were made later, or had ended by then.
     let mut others = HashSet::new();
     let reading = journal.read(at, move |page| {
         for entry in page.entries {

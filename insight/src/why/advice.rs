@@ -10,7 +10,7 @@ pub(crate) fn of(code: &str, service: &str, text: &str) -> String {
         "no-suitable-node" if has("its volumes are on") => {
             "start that node again; or give up what is on it, as said above".to_owned()
         }
-        // Before constraints: they may be meant, and leave the one node on which the port is taken.
+        // Before constraints: a service may be tied on purpose to the node on which its port is taken.
         "no-suitable-node" if has(" port ") => format!(
             "stop what has the port, or publish another one: `swarm service update --publish-add … --publish-rm … {service}`"
         ),

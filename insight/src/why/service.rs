@@ -156,7 +156,7 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<Stopped> {
     // The managers name the task that failed; people want to know how.
     let is_named =
         |task: &Task| status.message.contains(&task.id) && task.state() > TaskState::Running;
-    // When a rollback is complete they no longer do.
+    // After a rollback the message names no task: look for one that has failed since that update began.
     let before = service.history.last().filter(|_| taken_back);
     let began = before
         .and_then(|before| before.since.as_ref())

@@ -447,7 +447,7 @@ pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
         let host = words::host(view.state, &task.node_id);
         let mut placed = good("node", format!("{host}{ago}"));
         // As the others are now: what was so then, nobody remembers.
-        // Constraints change without a new task.
+        // By the service's newest spec, since constraints change without a new task.
         let newest = service.and_then(|service| next_task(service).spec);
         let asked = Task {
             spec: newest.or_else(|| task.spec.clone()),

@@ -171,7 +171,7 @@ pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, 
     })
 }
 
-/// What the names of auxiliary addresses begin with that nodes have.
+/// Prefix of the names of those auxiliary addresses that belong to nodes.
 pub(super) const OF_NODE: &str = "node:";
 
 /// Keeps containers from the addresses that nodes have on the link of a macvlan network.

@@ -215,7 +215,7 @@ impl Deployer<'_> {
         }
     }
 
-    /// Whoever deploys a stack fills and uses what has its label. So nobody may put that on objects of his own.
+    /// A deployment writes its secrets into whatever has the stack's label. So a person with limits may use only labels of his own stacks.
     fn may_join_stack(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
         let limits = &self.rights.labels;
         let prefix = self.prefix();
