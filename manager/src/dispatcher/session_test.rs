@@ -10,9 +10,9 @@ use swarm_proto::v1::dispatcher_client::DispatcherClient;
 use swarm_proto::v1::liveness_server::Liveness as _;
 use swarm_proto::v1::{
     AgentMessage, AllocateRaftId, Assignments, AssignmentsAck, AssignmentsType, ClusterSpec,
-    Goodbye, Heartbeat, LivenessReport, ManagerMessage, NodeDescription, NodeRole, NodeState,
-    ObjectKind, Register, StatusReport, StoreAction, TaskState, TaskStatus, TaskStatusUpdate,
-    agent_message, assignment_change, manager_message, store_action,
+    Goodbye, Heartbeat, LivenessReport, ManagerMessage, Node, NodeDescription, NodeRole, NodeState,
+    ObjectKind, Register, SessionInfo, StatusReport, StoreAction, TaskState, TaskStatus,
+    TaskStatusUpdate, agent_message, assignment_change, manager_message, store_action,
 };
 use swarm_proto::{ClusterId, NodeId};
 use swarm_store::testing::{
@@ -256,6 +256,17 @@ impl Agent {
         loop {
             if let manager_message::Message::Assignments(assignments) = self.next().await {
                 return assignments;
+            }
+        }
+    }
+
+    /// The first news of its node and the managers that says `what`.
+    async fn told(&mut self, what: impl Fn(&SessionInfo) -> bool) -> SessionInfo {
+        loop {
+            if let manager_message::Message::Info(info) = self.next().await
+                && what(&info)
+            {
+                return info;
             }
         }
     }
@@ -565,12 +576,9 @@ async fn a_session_is_told_of_its_role_and_of_new_managers() {
     let mut promoted = (**served.consensus.store().state().node("w1").expect("there")).clone();
     promoted.role = NodeRole::Manager.into();
     served.consensus.write([update(promoted)]).expect("valid");
-    let info = loop {
-        if let manager_message::Message::Info(info) = w1.next().await {
-            break info;
-        }
-    };
-    assert_eq!(info.node.expect("set").role(), NodeRole::Manager);
+    // It may be told of its own description first.
+    w1.told(|info| info.node.as_ref().map(Node::role) == Some(NodeRole::Manager))
+        .await;
     let joined = swarm_proto::v1::AllocateRaftId {
         node_id: "m1".into(),
         addr: "192.0.2.9:2377".into(),
@@ -581,11 +589,7 @@ async fn a_session_is_told_of_its_role_and_of_new_managers() {
         )),
     };
     served.consensus.write([joined]).expect("valid");
-    let info = loop {
-        if let manager_message::Message::Info(info) = w1.next().await {
-            break info;
-        }
-    };
+    let info = w1.told(|info| !info.managers.is_empty()).await;
     assert_eq!(info.managers[0].addr, "192.0.2.9:2377");
     assert_eq!(info.data_path_port, 4789);
     served.stop().await;
