@@ -1,7 +1,8 @@
 //! Persons' own containers on the cluster's networks.
 //!
 //! A container says which attachments it holds; the managers say which there are. An attachment that nobody holds is given
-//! back, whatever has become of the container: one loop compares the two ([`tidy`]).
+//! back, whatever has become of the container: one loop compares the two ([`tidy`]). One that the managers have lost, as by
+//! a restore, is asked for again ([`Attachments::lost`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub struct Attachments(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    held: watch::Sender<BTreeMap<ContainerId, BTreeSet<TaskId>>>,
+    /// For each attachment, whether the managers have granted it yet.
+    held: watch::Sender<BTreeMap<ContainerId, BTreeMap<TaskId, bool>>>,
     /// `None` while the node is in no swarm.
     agent: watch::Sender<Option<Link>>,
 }
@@ -143,9 +145,23 @@ impl Attachments {
         container: &ContainerId,
         request: AttachRequest,
     ) -> Result<Attached, Status> {
+        let id = TaskId::from(&request.id);
+        self.0.held.send_modify(|held| {
+            let ids = held.entry(container.clone()).or_default();
+            ids.insert(id.clone(), false);
+        });
+        let attached = self.ask(request).await?;
+        self.hold(container, [id]);
+        Ok(attached)
+    }
+
+    /// Has the managers make an attachment, unless they have it. It is given back if no container holds it.
+    ///
+    /// # Errors
+    /// The managers refuse, or none of them answers.
+    pub(crate) async fn ask(&self, request: AttachRequest) -> Result<Attached, Status> {
         let link = self.link()?;
         let id = TaskId::from(&request.id);
-        self.hold(container, [id.clone()]);
         in_time(async {
             let answer = link.client().await?.attach(request).await?.into_inner();
             let network = answer.network.unwrap_or_default();
@@ -175,10 +191,11 @@ impl Attachments {
         .await
     }
 
-    /// The container holds these, too.
+    /// The container holds these, too, and the managers have granted them.
     pub fn hold(&self, container: &ContainerId, ids: impl IntoIterator<Item = TaskId>) {
+        let granted = ids.into_iter().map(|id| (id, true));
         self.0.held.send_modify(|held| {
-            held.entry(container.clone()).or_default().extend(ids);
+            held.entry(container.clone()).or_default().extend(granted);
         });
     }
 
@@ -187,8 +204,8 @@ impl Attachments {
         self.0
             .held
             .send_if_modified(|held| match held.get_mut(container) {
-                Some(known) if known != ids => {
-                    known.retain(|id| ids.contains(id));
+                Some(known) if !known.keys().eq(ids) => {
+                    known.retain(|id, _| ids.contains(id));
                     if known.is_empty() {
                         held.remove(container);
                     }
@@ -202,7 +219,7 @@ impl Attachments {
     pub fn runs(&self, container: &ContainerId, pid: i32) {
         let Ok(link) = self.link() else { return };
         let held = self.0.held.borrow().get(container).cloned();
-        for id in held.into_iter().flatten() {
+        for id in held.into_iter().flat_map(BTreeMap::into_keys) {
             let status = TaskStatus {
                 timestamp: Some(std::time::SystemTime::now().into()),
                 state: TaskState::Running.into(),
@@ -227,6 +244,45 @@ impl Attachments {
         self.0.agent.send_replace(None);
     }
 
+    /// Waits until containers hold attachments that the managers have no more, and returns those.
+    pub(crate) async fn lost(&self) -> Vec<(ContainerId, TaskId)> {
+        let mut agent = self.0.agent.subscribe();
+        loop {
+            let link = agent.borrow_and_update().clone();
+            let found = async {
+                let mut goal = link?.goal;
+                loop {
+                    let lost = self.missing(&goal.borrow_and_update());
+                    if !lost.is_empty() {
+                        return Some(lost);
+                    }
+                    goal.changed().await.ok()?;
+                }
+            };
+            tokio::select! {
+                Some(lost) = found => return lost,
+                _ = agent.changed() => {}
+            }
+        }
+    }
+
+    /// Those that were granted and that the managers do not have.
+    fn missing(&self, goal: &Goal) -> Vec<(ContainerId, TaskId)> {
+        // What is given back first may have an address that is needed again.
+        if goal.held.revision == 0 || goal.is_leaving || !self.surplus(goal).is_empty() {
+            return Vec::new();
+        }
+        let mut missing = Vec::new();
+        for (container, ids) in self.0.held.borrow().iter() {
+            for (id, is_granted) in ids {
+                if *is_granted && !goal.held.tasks.contains_key(id) {
+                    missing.push((container.clone(), id.clone()));
+                }
+            }
+        }
+        missing
+    }
+
     /// Those that the managers still have and no container holds.
     fn surplus(&self, goal: &Goal) -> Vec<String> {
         let held = self.0.held.borrow();
@@ -236,7 +292,7 @@ impl Attachments {
             .iter()
             .filter(|(_, task)| is_attachment(task));
         tasks
-            .filter(|(id, _)| !held.values().any(|ids| ids.contains(*id)))
+            .filter(|(id, _)| !held.values().any(|ids| ids.contains_key(*id)))
             .map(|(id, _)| id.to_string())
             .collect()
     }

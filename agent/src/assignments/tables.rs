@@ -28,6 +28,8 @@ pub(crate) struct Goal {
     pub held: Held,
     /// Networks of tasks that are still being taken down.
     pub lingering: BTreeSet<NetworkId>,
+    /// The node holds nothing because it leaves, whatever the managers have.
+    pub is_leaving: bool,
 }
 
 /// What the kernel was told.

@@ -1,6 +1,7 @@
 //! The handle: every request about containers, volumes and networks of this node.
 
 mod inside;
+mod reattach;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -109,6 +110,11 @@ impl Containers {
             loops: TaskTracker::new(),
         });
         adopt(&shared, containers).await?;
+        let attaching = Self(shared.clone()).keep_attached();
+        let cancel = shared.cancel.clone();
+        shared
+            .loops
+            .spawn(cancel.run_until_cancelled_owned(attaching));
         Ok(Self(shared))
     }
 

@@ -320,6 +320,7 @@ impl Runner {
         self.goal.send_replace(Goal {
             held: self.held.clone(),
             lingering,
+            is_leaving: self.leaving.is_some(),
         });
     }
 

@@ -369,6 +369,53 @@ fn a_host_that_is_restored_keeps_the_slots_whose_volumes_it_has() -> Result<()> 
 }
 
 #[test]
+fn containers_that_a_backup_does_not_know_hold_no_address_twice() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    let network = "docker network create -d overlay --attachable";
+    let backup = "swarm backup /etc/swarm/file";
+    sh(
+        &cluster,
+        "h1",
+        &format!("{network} --ipv6 net; {backup}; {network} --subnet 10.77.0.0/24 later"),
+    )?;
+    sh(
+        &cluster,
+        "h2",
+        "for name in keeps moves; do docker run -d --name $name --network net nginx; done
+        docker network connect later moves",
+    )?;
+    let address = |name: &str| {
+        format!("docker inspect -f '{{{{.NetworkSettings.Networks.net.IPAddress}}}}' {name}")
+    };
+    let kept = sh(&cluster, "h2", &address("keeps"))?;
+    let taken = sh(&cluster, "h2", &address("moves"))?;
+    cluster.kill("h2")?;
+    sh(
+        &cluster,
+        "h1",
+        "swarm leave --force; swarm restore /etc/swarm/file",
+    )?;
+    sh(
+        &cluster,
+        "h1",
+        &format!("docker run -d --name new --network net --ip {taken} busybox sleep 600"),
+    )?;
+    cluster.start("h2")?;
+    for name in ["keeps", "moves"] {
+        soon(
+            &cluster,
+            "h1",
+            &format!("for family in -4 -6; do docker exec new ping $family -c 1 -W 1 {name}; done"),
+        )?;
+    }
+    assert_eq!(sh(&cluster, "h2", &address("keeps"))?, kept);
+    let gone = format!(
+        "docker exec moves ip address >/run/swarm/seen; ! grep -F -e ' {taken}/' -e ' 10.77.' /run/swarm/seen"
+    );
+    soon(&cluster, "h2", &gone).map(drop)
+}
+
+#[test]
 fn containers_whose_disk_was_wiped_do_not_run_on_unseen() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     let pid = sh(
