@@ -18,6 +18,7 @@ use super::host::nft::{Batch, Hook, Nft, POLICY_TABLE, address_protocol_and_port
 use crate::owner::Owner;
 
 const CHAIN: &str = "callers";
+const ANSWERS: &str = "answers";
 const DENIED: &str = "denied";
 /// Kinds of attempts (caller, protocol, port) that one container counts. More are refused without being counted.
 const DENIED_MAX: u32 = 1024;
@@ -170,7 +171,46 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
             rule.arrives_by(link, true).drop();
         });
     }
+    limit_answers(&mut batch, filters);
     batch
+}
+
+/// Datagrams go back only to whom a rule still lets in. TCP needs no such rule: it ends when its caller is refused.
+fn limit_answers(batch: &mut Batch, filters: &Filters) {
+    const OUTPUT: u32 = 3;
+    let hook = Hook {
+        kind: "filter",
+        hook: OUTPUT,
+        priority: 0,
+    };
+    batch.add_chain(ANSWERS, Some(hook));
+    batch.flush_chain(ANSWERS);
+    batch.add_rule(ANSWERS, |rule| {
+        rule.is_from_opener(true).accept();
+    });
+    for (link, filter) in filters {
+        for Opening { callers, ports } in &filter.openings {
+            let ports = match ports {
+                None => &(0..=u16::MAX),
+                Some((PortProtocol::Udp, ports)) => ports,
+                Some(_) => continue,
+            };
+            let set = batch.add_addresses(callers);
+            batch.add_rule(ANSWERS, |rule| {
+                rule.protocol(UDP)
+                    .source_ports(ports)
+                    .leaves_by(link, true)
+                    .destination_among(set)
+                    .accept();
+            });
+        }
+        batch.add_rule(ANSWERS, |rule| {
+            rule.protocol(UDP)
+                .is_from_opener(false)
+                .leaves_by(link, true)
+                .drop();
+        });
+    }
 }
 
 /// What the container with this address has refused of its family, on this network.

@@ -121,6 +121,38 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
 }
 
 #[test]
+fn a_rule_that_is_taken_back_ends_a_stream_of_datagrams() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.typed("network create net")?;
+    cluster.typed("network update --allow 'tv->cam:5000/udp' --allow 'tv->cam:5001/udp' net")?;
+    for name in ["tv", "cam"] {
+        cluster.server(name, "h1", "--network net")?;
+    }
+    let (tv, cam) = (&cluster.addrs("tv")?[0], &cluster.addrs("cam")?[0]);
+    let send = |by: &str, from: u16, to: &str, port: u16| {
+        let script = format!(
+            "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.bind((\"\", {from})); s.sendto(b\"x\", (\"{to}\", {port}))"
+        );
+        cluster.inside(by, &format!("/usr/bin/python3 -c '{script}'"))
+    };
+    // One datagram opens each stream. An answer that is not let out fails for its sender.
+    for port in [5000, 5001] {
+        wait_until(PATIENCE, "the stream is open", || {
+            send("tv", 6000, cam, port)?;
+            let tracked = format!("grep 'sport=6000 dport={port}' /proc/net/nf_conntrack");
+            cluster.inside("cam", &tracked).map(Some)
+        })?;
+        send("cam", port, tv, 6000)?;
+    }
+    cluster.typed("network update --allow-rm 'tv->cam:5000/udp' net")?;
+    wait_until(PATIENCE, "the stream has ended", || {
+        let refused = send("cam", 5000, tv, 6000).err();
+        Ok(refused.filter(|error| error.to_string().contains("not permitted")))
+    })?;
+    send("cam", 5001, tv, 6000).map(drop)
+}
+
+#[test]
 fn a_stack_has_its_policy_in_its_file() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let deploy = |command: &str, options: &str| {

@@ -168,7 +168,16 @@ impl Rule<'_> {
 
     /// The source is in the set that [`super::Batch::add_addresses`] has made.
     pub fn source_among(&mut self, set: u32) -> &mut Self {
-        self.load_address(false).expression("lookup", |e| {
+        self.load_address(false).is_among(set)
+    }
+
+    /// The same of the destination.
+    pub fn destination_among(&mut self, set: u32) -> &mut Self {
+        self.load_address(true).is_among(set)
+    }
+
+    fn is_among(&mut self, set: u32) -> &mut Self {
+        self.expression("lookup", |e| {
             e.text(1, UNNAMED_SET).be32(2, REG).be32(4, set);
         })
     }
@@ -184,10 +193,18 @@ impl Rule<'_> {
 
     /// The destination port is one of these.
     pub fn destination_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
+        self.payload(2, 2, 2, REG).is_between(ports)
+    }
+
+    /// The same of the source port.
+    pub fn source_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
+        self.payload(2, 0, 2, REG).is_between(ports)
+    }
+
+    fn is_between(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
         const AT_MOST: u32 = 3;
         const AT_LEAST: u32 = 5;
-        self.payload(2, 2, 2, REG)
-            .compare(AT_LEAST, &ports.start().to_be_bytes())
+        self.compare(AT_LEAST, &ports.start().to_be_bytes())
             .compare(AT_MOST, &ports.end().to_be_bytes())
     }
 
