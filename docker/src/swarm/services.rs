@@ -7,6 +7,7 @@ use swarm_proto::v1::{
     PortConfig, RemoveServiceRequest, RollbackServiceRequest, Service, ServiceSpec,
     UpdateServiceRequest,
 };
+use tonic::{Code, Status};
 
 use super::{read, registry_auth, write};
 use crate::answer::{Refusal, Reply, empty, json, ok};
@@ -77,16 +78,39 @@ async fn spec(call: &mut Call) -> Result<ServiceSpec, Refusal> {
     Ok(spec)
 }
 
+fn networks_of(spec: &ServiceSpec) -> Vec<String> {
+    let networks = spec.task.iter().flat_map(|task| &task.networks);
+    networks.map(|network| network.target.clone()).collect()
+}
+
+/// Why a spec with these networks was not written. One that the managers miss may be a bridge of this node.
+async fn not_written(call: &Call, networks: &[String], status: Status) -> Refusal {
+    let is_missing = |network: &&String| {
+        status.code() == Code::NotFound && status.message().contains(network.as_str())
+    };
+    if let Some(missing) = networks.iter().find(is_missing)
+        && let Some(own) = call.api.containers()
+        && let Ok(bridge) = own.network(missing).await
+    {
+        let text = format!(
+            "The network {} cannot be used with services. Only networks scoped to the swarm can be used, \
+             such as those created with the overlay driver.",
+            bridge.network.name
+        );
+        return Refusal::new(StatusCode::FORBIDDEN, text);
+    }
+    Refusal::of_write(status)
+}
+
 /// `service create`
 pub async fn create(mut call: Call) -> Reply {
-    let spec = Some(spec(&mut call).await?);
-    let made = (call
-        .api
-        .control()
-        .create_service(CreateServiceRequest { spec })
-        .await)
-        .map_err(Refusal::of_write)?;
-    let made = made.into_inner();
+    let spec = spec(&mut call).await?;
+    let networks = networks_of(&spec);
+    let request = CreateServiceRequest { spec: Some(spec) };
+    let made = match call.api.control().create_service(request).await {
+        Ok(made) => made.into_inner(),
+        Err(status) => return Err(not_written(&call, &networks, status).await),
+    };
     let warnings = (!made.warnings.is_empty()).then_some(made.warnings);
     let id = made.service.unwrap_or_default().id;
     Ok(json(
@@ -103,7 +127,8 @@ pub async fn update(mut call: Call) -> Reply {
     let mut control = call.api.control();
     let service = control.get_service(GetServiceRequest { r#ref }).await?;
     let service = service.into_inner();
-    match call.query.get("rollback") {
+    let networks = networks_of(&spec);
+    let written = match call.query.get("rollback") {
         "" | "none" => {
             keep_addresses(&service, &mut spec);
             keep_policies(&service, &mut spec);
@@ -127,9 +152,11 @@ pub async fn update(mut call: Call) -> Reply {
                 "unrecognized rollback option {other}"
             )));
         }
+    };
+    match written {
+        Ok(_) => ok(&json!({"Warnings": null})),
+        Err(status) => Err(not_written(&call, &networks, status).await),
     }
-    .map_err(Refusal::of_write)?;
-    ok(&json!({"Warnings": null}))
 }
 
 /// Docker's clients know no addresses of published ports: those of ports that stay are kept.
