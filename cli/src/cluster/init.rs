@@ -46,7 +46,7 @@ pub struct Init {
     /// Go on with this manager alone, as `swarm recover --force` does
     #[arg(long, conflicts_with_all = [
         "data_path_port", "default_addr_pool", "default_addr_pool_mask_length", "availability",
-        "cert_expiry", "dispatcher_heartbeat", "autolock",
+        "cert_expiry", "dispatcher_heartbeat",
     ])]
     force_new_cluster: bool,
 }
@@ -59,7 +59,11 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
             listen_addr: flags.listen_addr,
             data_path_addr: flags.data_path_addr,
         };
-        return crate::recovery::recover::begin_epoch(addresses, true, daemon).await;
+        crate::recovery::recover::begin_epoch(addresses, true, daemon).await?;
+        return match flags.autolock {
+            true => super::update::lock(daemon).await,
+            false => Ok(()),
+        };
     }
     let span = |given: Option<Duration>| given.and_then(|span| span.try_into().ok());
     let request = InitRequest {

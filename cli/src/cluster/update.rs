@@ -48,6 +48,16 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     Ok(())
 }
 
+/// Turns autolock on, and prints the key.
+pub(super) async fn lock(daemon: &Daemon) -> Result {
+    let flags = Update {
+        autolock: Some(true),
+        ..Update::default()
+    };
+    write(flags, daemon).await?;
+    super::lock::key(Default::default(), daemon).await
+}
+
 /// Changes how long the next certificates of nodes live.
 pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result {
     write(

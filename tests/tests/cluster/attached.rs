@@ -98,7 +98,8 @@ fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
         &format!("run -d --name own --network open {}", nginx()),
     )?;
     // From here on the manager has what it has read from a snapshot.
-    cluster.swarm("h1", &["recover", "--force"])?;
+    let said = cluster.swarm("h1", &["init", "--force-new-cluster", "--autolock"])?;
+    ensure!(said.contains("SWMKEY"), "{said}");
     cluster.swarm("h2", &["leave"])?;
     let addresses = docker(&cluster, "h2", "exec own ip address")?;
     ensure!(!addresses.contains("10.77."), "{addresses}");
