@@ -27,17 +27,31 @@ const DENIED_LIFE: Duration = Duration::from_secs(3600);
 const TCP: u8 = libc::IPPROTO_TCP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
-/// What one rule lets in.
+/// What one rule allows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Opening {
-    callers: BTreeSet<IpAddr>,
+    /// Those at the other end.
+    peers: BTreeSet<IpAddr>,
     ports: Option<(PortProtocol, RangeInclusive<u16>)>,
 }
 
-/// Who may call by one link.
+impl Opening {
+    fn udp_ports(&self) -> Option<RangeInclusive<u16>> {
+        match &self.ports {
+            None => Some(0..=u16::MAX),
+            Some((protocol, ports)) => (*protocol == PortProtocol::Udp).then(|| ports.clone()),
+        }
+    }
+}
+
+/// Who may call by one link, and be answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     openings: Vec<Opening>,
+    /// Whom the container may send datagrams to by itself.
+    callees: Vec<Opening>,
+    /// The container's addresses on this network.
+    own: BTreeSet<IpAddr>,
     /// These are told when they are refused. Anybody else may be so new that its row is still on its way: it will try again.
     known: BTreeSet<IpAddr>,
 }
@@ -73,18 +87,24 @@ pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
     for row in view.endpoints.values() {
         named.entry(name_of(row)).or_default().extend(row.addrs());
     }
-    let openings = policy.rules().filter(|rule| rule.is_to(&own)).map(|rule| {
-        let callers = named
-            .iter()
-            .filter(|(name, _)| rule.is_from(name))
-            .flat_map(|(_, addrs)| addrs);
+    let opening = |is_peer: &dyn Fn(&str) -> bool, ports| {
+        let peers = named.iter().filter(|(name, _)| is_peer(name));
         Opening {
-            callers: callers.copied().collect(),
-            ports: rule.ports,
+            peers: peers.flat_map(|(_, addrs)| addrs).copied().collect(),
+            ports,
         }
-    });
+    };
+    let to_it = policy.rules().filter(|rule| rule.is_to(&own));
+    let from_it = policy.rules().filter(|rule| rule.is_from(&own));
     Some(Filter {
-        openings: openings.collect(),
+        openings: to_it
+            .map(|rule| opening(&|name| rule.is_from(name), rule.ports.clone()))
+            .collect(),
+        callees: from_it
+            .map(|rule| opening(&|name| rule.is_to(name), rule.ports.clone()))
+            .filter(|callee| callee.udp_ports().is_some())
+            .collect(),
+        own: row.into_iter().flat_map(|row| row.addrs()).collect(),
         known: named.values().flatten().copied().collect(),
     })
 }
@@ -120,8 +140,8 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
         rule.is_incidental().accept();
     });
     for (link, filter) in filters {
-        for Opening { callers, ports } in &filter.openings {
-            let set = batch.add_addresses(callers);
+        for Opening { peers, ports } in &filter.openings {
+            let set = batch.add_addresses(peers);
             batch.add_rule(CHAIN, |rule| {
                 if let Some((protocol, ports)) = ports {
                     rule.protocol(if *protocol == PortProtocol::Udp {
@@ -138,7 +158,7 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
             &filter
                 .openings
                 .iter()
-                .flat_map(|opening| &opening.callers)
+                .flat_map(|opening| &opening.peers)
                 .copied()
                 .collect(),
         );
@@ -175,7 +195,7 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
     batch
 }
 
-/// Datagrams go back only to whom a rule still lets in. TCP needs no such rule: it ends when its caller is refused.
+/// Answers by UDP go only to whom a rule still lets in. TCP needs no such rule: it ends when its caller is refused.
 fn limit_answers(batch: &mut Batch, filters: &Filters) {
     const OUTPUT: u32 = 3;
     let hook = Hook {
@@ -188,26 +208,37 @@ fn limit_answers(batch: &mut Batch, filters: &Filters) {
     batch.add_rule(ANSWERS, |rule| {
         rule.is_from_opener(true).accept();
     });
-    for (link, filter) in filters {
-        for Opening { callers, ports } in &filter.openings {
-            let ports = match ports {
-                None => &(0..=u16::MAX),
-                Some((PortProtocol::Udp, ports)) => ports,
-                Some(_) => continue,
-            };
-            let set = batch.add_addresses(callers);
-            batch.add_rule(ANSWERS, |rule| {
-                rule.protocol(UDP)
-                    .source_ports(ports)
-                    .leaves_by(link, true)
-                    .destination_among(set)
-                    .accept();
-            });
+    for filter in filters.values() {
+        // If the peer has sent first between the same two ports, the kernel takes an allowed call for an answer.
+        for (openings, is_call) in [(&filter.openings, false), (&filter.callees, true)] {
+            for opening in openings {
+                let Some(ports) = opening.udp_ports() else {
+                    continue;
+                };
+                let peers = batch.add_addresses(&opening.peers);
+                batch.add_rule(ANSWERS, |rule| {
+                    rule.protocol(UDP);
+                    match is_call {
+                        true => rule.destination_ports(&ports),
+                        false => rule.source_ports(&ports),
+                    };
+                    rule.destination_among(peers).accept();
+                });
+            }
         }
+    }
+    for (link, filter) in filters {
+        // Answers at published ports have another source. One to a caller that has ended must not fail for its sender.
+        let (own, known) = (
+            batch.add_addresses(&filter.own),
+            batch.add_addresses(&filter.known),
+        );
         batch.add_rule(ANSWERS, |rule| {
             rule.protocol(UDP)
                 .is_from_opener(false)
                 .leaves_by(link, true)
+                .source_among(own)
+                .destination_among(known)
                 .drop();
         });
     }

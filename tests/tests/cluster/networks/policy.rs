@@ -136,11 +136,12 @@ fn a_rule_that_is_taken_back_ends_a_stream_of_datagrams() -> Result<()> {
         cluster.inside(by, &format!("/usr/bin/python3 -c '{script}'"))
     };
     // One datagram opens each stream. An answer that is not let out fails for its sender.
+    let arrived = || cluster.inside("cam", "nstat -asz UdpNoPorts | awk 'NR > 1 {print $2}'");
     for port in [5000, 5001] {
+        let before = arrived()?;
         wait_until(PATIENCE, "the stream is open", || {
             send("tv", 6000, cam, port)?;
-            let tracked = format!("grep 'sport=6000 dport={port}' /proc/net/nf_conntrack");
-            cluster.inside("cam", &tracked).map(Some)
+            Ok((arrived()? != before).then_some(()))
         })?;
         send("cam", port, tv, 6000)?;
     }
@@ -149,7 +150,14 @@ fn a_rule_that_is_taken_back_ends_a_stream_of_datagrams() -> Result<()> {
         let refused = send("cam", 5000, tv, 6000).err();
         Ok(refused.filter(|error| error.to_string().contains("not permitted")))
     })?;
-    send("cam", 5001, tv, 6000).map(drop)
+    send("tv", 6000, cam, 5001)?;
+    send("cam", 5001, tv, 6000)?;
+    // A rule for the other direction counts, although tv has sent first.
+    cluster.typed("network update --allow 'cam->tv:6000/udp' net")?;
+    wait_until(PATIENCE, "cam may send by itself", || {
+        send("cam", 5000, tv, 6000).map(Some)
+    })
+    .map(drop)
 }
 
 #[test]
