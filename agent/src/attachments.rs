@@ -109,7 +109,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, 
 impl Attachments {
     fn link(&self) -> Result<Link, Status> {
         let link = self.0.agent.borrow().clone();
-        link.ok_or_else(|| Status::failed_precondition("this node is not part of a swarm"))
+        link.ok_or_else(|| Status::unavailable("this node is not part of a swarm"))
     }
 
     /// All networks of the cluster; none while the node is in no swarm.
@@ -204,7 +204,7 @@ impl Attachments {
         self.0
             .held
             .send_if_modified(|held| match held.get_mut(container) {
-                Some(known) if !known.keys().eq(ids) => {
+                Some(known) if !known.keys().all(|id| ids.contains(id)) => {
                     known.retain(|id, _| ids.contains(id));
                     if known.is_empty() {
                         held.remove(container);
@@ -245,7 +245,7 @@ impl Attachments {
     }
 
     /// Waits until containers hold attachments that the managers have no more, and returns those.
-    pub(crate) async fn lost(&self) -> Vec<(ContainerId, TaskId)> {
+    pub(crate) async fn lost(&self) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut agent = self.0.agent.subscribe();
         loop {
             let link = agent.borrow_and_update().clone();
@@ -267,20 +267,29 @@ impl Attachments {
     }
 
     /// Those that were granted and that the managers do not have.
-    fn missing(&self, goal: &Goal) -> Vec<(ContainerId, TaskId)> {
-        // What is given back first may have an address that is needed again.
-        if goal.held.revision == 0 || goal.is_leaving || !self.surplus(goal).is_empty() {
-            return Vec::new();
+    fn missing(&self, goal: &Goal) -> BTreeMap<ContainerId, Vec<TaskId>> {
+        let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        // Such a goal does not say what the managers have.
+        if goal.held.revision == 0 || goal.is_leaving {
+            return missing;
         }
-        let mut missing = Vec::new();
         for (container, ids) in self.0.held.borrow().iter() {
             for (id, is_granted) in ids {
                 if *is_granted && !goal.held.tasks.contains_key(id) {
-                    missing.push((container.clone(), id.clone()));
+                    missing
+                        .entry(container.clone())
+                        .or_default()
+                        .push(id.clone());
                 }
             }
         }
         missing
+    }
+
+    /// Whether [`tidy`] has something to give back.
+    pub(crate) fn has_surplus(&self) -> bool {
+        self.link()
+            .is_ok_and(|link| !self.surplus(&link.goal.borrow()).is_empty())
     }
 
     /// Those that the managers still have and no container holds.

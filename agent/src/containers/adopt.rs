@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use swarm_proto::ContainerId;
 use swarm_proto::v1::Container;
-use swarm_proto::{ContainerId, TaskId};
 
 use super::ContainerError;
 use super::driver::begin;
 use super::machine::Machine;
 use super::networks::network_error;
-use super::sandbox::{owner, sandbox_spec};
+use super::sandbox::{attachments_of, owner, sandbox_spec};
 use super::shared::{Shared, volumes_of};
 use super::steps::runtime_error;
 use crate::owner::Owner;
@@ -50,13 +50,7 @@ pub(crate) async fn adopt(
         let running = matches!(state, Some(ContainerState::Running { .. }));
         let paused = running && shared.runtime.is_paused(&owner).await.unwrap_or(false);
         if running {
-            let networking = container.networking.clone().unwrap_or_default();
-            let endpoints = networking
-                .endpoints
-                .iter()
-                .filter(|one| !one.attachment.is_empty());
-            let held = endpoints.map(|one| TaskId::from(&one.attachment));
-            shared.attachments.hold(&id, held);
+            shared.attachments.hold(&id, attachments_of(&container));
             for name in volumes_of(&container) {
                 if let Err(error) = shared.volumes.take(name, &id).await {
                     tracing::warn!(%error, "a running container has a volume that is not as it should be");

@@ -1,12 +1,15 @@
 //! Changes of a container that are not its life: name, limits, networks.
 
+use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
-use swarm_proto::{ContainerId, TaskId};
 
 use super::ContainerError;
 use super::networks::network_error;
+use super::reattach::reattach;
 use super::request::{Change, UpdateContainer};
-use super::sandbox::{Mode, container_config, link_names, mode, note, owner, sandbox_spec};
+use super::sandbox::{
+    Mode, attachments_of, container_config, link_names, mode, note, owner, sandbox_spec,
+};
 use super::shared::Shared;
 use super::steps::{attach, linked, runtime_error};
 
@@ -64,6 +67,18 @@ pub(crate) async fn change(
                 )));
             }
             networking.endpoints.push(endpoint);
+            if runs {
+                renew_sandbox(shared, &mut container).await?;
+            }
+        }
+        Change::Reattach { lost, may_move } => {
+            if runs && reattach(shared, &mut container, &lost, may_move).await? {
+                renew_sandbox(shared, &mut container).await?;
+            }
+        }
+        Change::LeaveSwarm => {
+            let networking = container.networking.get_or_insert_default();
+            networking.endpoints.retain(|one| one.attachment.is_empty());
             if runs {
                 renew_sandbox(shared, &mut container).await?;
             }
@@ -140,10 +155,8 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
         .map_err(network_error)?;
     let networking = container.networking.get_or_insert_default();
     note(networking, &sandbox);
-    let endpoints = networking.endpoints.iter();
-    let held = endpoints.map(|endpoint| TaskId::from(&endpoint.attachment));
     let id = ContainerId::from(&container.id);
-    shared.attachments.keep(&id, &held.collect());
+    shared.attachments.keep(&id, &attachments_of(container));
     let progress = container.progress.as_ref();
     shared
         .attachments

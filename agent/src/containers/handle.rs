@@ -1,7 +1,6 @@
 //! The handle: every request about containers, volumes and networks of this node.
 
 mod inside;
-mod reattach;
 mod resources;
 
 use std::collections::BTreeMap;

@@ -81,6 +81,13 @@ pub(crate) enum Change {
         network: String,
         force: bool,
     },
+    /// The managers have lost these attachments. If `may_move`, it may get other addresses or leave their networks.
+    Reattach {
+        lost: Vec<swarm_proto::TaskId>,
+        may_move: bool,
+    },
+    /// Off all networks of the cluster, at once: the node knows none of them any more.
+    LeaveSwarm,
     /// By the name that the container has for the other one.
     Unlink(String),
 }

@@ -1,5 +1,6 @@
 //! What a container's record becomes for the data plane and the runtime. Pure functions.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,9 +8,10 @@ use std::time::Duration;
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{
-    Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, PortConfig, PublishMode,
+    AttachRequest, Container, ContainerEndpoint, ContainerNetworking, ContainerSpec, PortConfig,
+    PublishMode,
 };
-use swarm_proto::{ContainerId, NetworkId};
+use swarm_proto::{ContainerId, NetworkId, TaskId};
 
 use super::ContainerError;
 use crate::host_files::HostFiles;
@@ -151,6 +153,27 @@ pub(crate) fn names_of(
         }
     }
     names
+}
+
+/// What the managers are asked for to put it on this network.
+pub(crate) fn attach_request(container: &Container, endpoint: &ContainerEndpoint) -> AttachRequest {
+    AttachRequest {
+        id: endpoint.attachment.clone(),
+        network: endpoint.network_id.clone(),
+        name: container.name.clone(),
+        aliases: names_of(container.spec.as_ref(), &container.id, endpoint),
+        address: endpoint.wanted_address.clone(),
+        address6: endpoint.wanted_address6.clone(),
+    }
+}
+
+/// Its attachments to networks of the cluster.
+pub(crate) fn attachments_of(container: &Container) -> BTreeSet<TaskId> {
+    let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
+    let attached = endpoints.filter(|endpoint| !endpoint.attachment.is_empty());
+    attached
+        .map(|endpoint| TaskId::from(&endpoint.attachment))
+        .collect()
 }
 
 /// Writes down what a sandbox has been given.

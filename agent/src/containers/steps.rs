@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use swarm_proto::ContainerId;
 use swarm_proto::id::{docker_id, random_id};
-use swarm_proto::v1::{AttachRequest, Container, ContainerNetworking, Mount, MountType};
+use swarm_proto::v1::{Container, ContainerNetworking, Mount, MountType};
 use tokio_util::sync::CancellationToken;
 
 use super::ContainerError;
@@ -12,7 +12,7 @@ use super::create::not_attached;
 use super::machine::Ending;
 use super::networks::network_error;
 use super::sandbox::{
-    Mode, container_config, link_names, mode, names_of, note, owner, sandbox_spec, stop_grace,
+    Mode, attach_request, container_config, link_names, mode, note, owner, sandbox_spec, stop_grace,
 };
 use super::shared::{Shared, volumes_of};
 use crate::host_files::HostFiles;
@@ -99,21 +99,14 @@ pub(crate) async fn attach(
     shared: &Shared,
     container: &mut Container,
 ) -> Result<(), ContainerError> {
-    let id = ContainerId::from(&container.id);
+    let (id, named) = (ContainerId::from(&container.id), container.clone());
     let networking = container.networking.get_or_insert_default();
     for endpoint in &mut networking.endpoints {
         if endpoint.network_name.is_empty() || !endpoint.attachment.is_empty() {
             continue;
         }
-        let request = AttachRequest {
-            id: random_id(),
-            network: endpoint.network_id.clone(),
-            name: container.name.clone(),
-            aliases: names_of(container.spec.as_ref(), &container.id, endpoint),
-            address: endpoint.wanted_address.clone(),
-            address6: endpoint.wanted_address6.clone(),
-        };
-        endpoint.attachment.clone_from(&request.id);
+        endpoint.attachment = random_id();
+        let request = attach_request(&named, endpoint);
         let attached = shared.attachments.attach(&id, request).await;
         let attached =
             attached.map_err(|status| not_attached(&endpoint.network_name, status.message()))?;

@@ -547,7 +547,8 @@ impl Inner {
         }
         let mut result = Ok(());
         for place in &old.attachments {
-            if !live.plan.attachments.contains(place) {
+            let is_same = live.plan.addrs(&place.0) == old.addrs(&place.0);
+            if !(is_same && live.plan.attachments.contains(place)) {
                 result = result.and(self.detach_network(&owner, &place.0));
                 for subnet in live
                     .routed

@@ -97,12 +97,24 @@ fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
         "h2",
         &format!("run -d --name own --network open {}", nginx()),
     )?;
+    docker(
+        &cluster,
+        "h1",
+        "network create -d overlay --attachable --subnet 10.77.1.0/24 second",
+    )?;
+    docker(&cluster, "h2", "network connect second own")?;
     // From here on the manager has what it has read from a snapshot.
     let said = cluster.swarm("h1", &["init", "--force-new-cluster", "--autolock"])?;
     ensure!(said.contains("SWMKEY"), "{said}");
     cluster.swarm("h2", &["leave"])?;
     let addresses = docker(&cluster, "h2", "exec own ip address")?;
     ensure!(!addresses.contains("10.77."), "{addresses}");
+    let networks = docker(
+        &cluster,
+        "h2",
+        "inspect -f '{{len .NetworkSettings.Networks}}' own",
+    )?;
+    ensure!(networks.trim() == "0", "{networks}");
     cluster.host_sh("h2", "! ss -uln | grep :4789")?;
     wait_until(PATIENCE, "the node is removed", || {
         docker(&cluster, "h1", "node rm -f h2").map(Some)

@@ -1,17 +1,22 @@
 //! Volumes and networks of this node.
 
+use std::collections::BTreeMap;
+
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, Network, Volume};
+use swarm_proto::{ContainerId, TaskId};
 use tonic::Status;
 
 use super::{Containers, Result, whole};
 use crate::containers::create::{check_endpoint, resolve_network};
 use crate::containers::networks::PREDEFINED;
 use crate::containers::request::Change;
+use crate::containers::sandbox::attachments_of;
 use crate::containers::{
     ContainerError, ContainerView, ErrorKind, NetworkDriver, NetworkView, Pruned, VolumeView,
 };
 use crate::network::bridges;
+use crate::timing::{RETRY, RETRY_MAX};
 
 impl Containers {
     // Volumes.
@@ -283,17 +288,47 @@ impl Containers {
     pub async fn leave_swarm(&self) -> Result<()> {
         let mut result = Ok(());
         for view in self.list().iter().filter(|view| view.task.is_none()) {
-            let endpoints = view
-                .container
-                .networking
-                .iter()
-                .flat_map(|one| &one.endpoints);
-            for endpoint in endpoints.filter(|endpoint| !endpoint.attachment.is_empty()) {
-                let left = self.disconnect(&view.docker_id, &endpoint.network_id, true);
+            if !attachments_of(&view.container).is_empty() {
+                let left = self.change(&view.docker_id, view, Change::LeaveSwarm);
                 result = result.and(left.await);
             }
         }
         result
+    }
+
+    /// Has containers ask again for the attachments that the managers have lost. Never returns.
+    pub(super) async fn keep_attached(self) {
+        loop {
+            let lost = self.0.attachments.lost().await;
+            let mut pause = RETRY;
+            // All of this node claim their own addresses before one of them takes a new one.
+            while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(RETRY_MAX);
+            }
+            // The managers' next assignments have them.
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// True if none has failed.
+    async fn reattach(&self, lost: &BTreeMap<ContainerId, Vec<TaskId>>, may_move: bool) -> bool {
+        let mut is_done = true;
+        for (id, lost) in lost {
+            // It may be gone by now.
+            let Ok(view) = self.own(id, "attach") else {
+                continue;
+            };
+            let lost = lost.clone();
+            if let Err(error) = self
+                .change(id, &view, Change::Reattach { lost, may_move })
+                .await
+            {
+                tracing::warn!(container = %id, %error, "a container is not on its networks again yet");
+                is_done = false;
+            }
+        }
+        is_done
     }
 
     fn volume_view(&self, volume: Volume) -> VolumeView {

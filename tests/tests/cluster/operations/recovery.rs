@@ -1,6 +1,6 @@
 //! A lost quorum, lost managers, lost hosts, lost addresses and lost time.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::Cluster;
 
 use super::{Served, ready, refused, sh, soon};
@@ -371,48 +371,74 @@ fn a_host_that_is_restored_keeps_the_slots_whose_volumes_it_has() -> Result<()> 
 #[test]
 fn containers_that_a_backup_does_not_know_hold_no_address_twice() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
-    let network = "docker network create -d overlay --attachable";
-    let backup = "swarm backup /etc/swarm/file";
+    // Two that move on one network may take each other's addresses, so `moves` and `six` have one each.
     sh(
         &cluster,
         "h1",
-        &format!("{network} --ipv6 net; {backup}; {network} --subnet 10.77.0.0/24 later"),
+        "net='docker network create -d overlay --attachable'
+        $net --subnet 10.76.1.0/24 --ipv6 --subnet fd76:1::/64 other
+        $net --subnet 10.76.0.0/24 --ipv6 --subnet fd76::/64 net; swarm backup /etc/swarm/file
+        $net --subnet 10.77.1.0/24 later; $net --subnet 10.77.2.0/24 latest",
     )?;
-    sh(
-        &cluster,
-        "h2",
-        "for name in keeps moves; do docker run -d --name $name --network net nginx; done
-        docker network connect later moves",
-    )?;
-    let address = |name: &str| {
-        format!("docker inspect -f '{{{{.NetworkSettings.Networks.net.IPAddress}}}}' {name}")
+    sh(&cluster, "h2", "for name in keeps moves; do docker run -d --name $name --network net nginx; done
+        docker run -d --name six --network other nginx
+        docker run -d --name leaves --network net --ip 10.76.0.99 nginx
+        for name in moves leaves; do docker network connect later $name; docker network connect latest $name; done")?;
+    // Those on the cluster's networks, as the container has them.
+    let addresses = |name: &str| {
+        format!(
+            "docker exec {name} ip address | grep -oE ' (10.7[67].|fd76:)[0-9a-f.:]*' | sort | xargs"
+        )
     };
-    let kept = sh(&cluster, "h2", &address("keeps"))?;
-    let taken = sh(&cluster, "h2", &address("moves"))?;
+    let kept = sh(&cluster, "h2", &addresses("keeps"))?;
+    let before = sh(&cluster, "h2", &addresses("moves"))?;
+    let before: Vec<&str> = before.split(' ').collect();
+    let [taken, _, _, free] = before[..] else {
+        anyhow::bail!("{before:?}");
+    };
+    let six = sh(&cluster, "h2", &addresses("six"))?;
+    let (free4, taken6) = six.split_once(' ').context("two addresses")?;
     cluster.kill("h2")?;
     sh(
         &cluster,
         "h1",
-        "swarm leave --force; swarm restore /etc/swarm/file",
-    )?;
-    sh(
-        &cluster,
-        "h1",
-        &format!("docker run -d --name new --network net --ip {taken} busybox sleep 600"),
+        &format!(
+            "swarm leave --force; swarm restore /etc/swarm/file
+        docker run -d --name new --network net --ip {taken} --ip6 fd76::98 busybox sleep 600
+        docker run -d --network net --ip 10.76.0.99 --ip6 fd76::99 nginx
+        docker network connect --ip 10.76.1.98 --ip6 {taken6} other new"
+        ),
     )?;
     cluster.start("h2")?;
-    for name in ["keeps", "moves"] {
+    for name in ["keeps", "moves", "six"] {
+        let ping = "docker exec new ping -c 1 -W 1";
         soon(
             &cluster,
             "h1",
-            &format!("for family in -4 -6; do docker exec new ping $family -c 1 -W 1 {name}; done"),
+            &format!("{ping} -4 {name}; {ping} -6 {name}"),
         )?;
     }
-    assert_eq!(sh(&cluster, "h2", &address("keeps"))?, kept);
-    let gone = format!(
-        "docker exec moves ip address >/run/swarm/seen; ! grep -F -e ' {taken}/' -e ' 10.77.' /run/swarm/seen"
+    assert_eq!(sh(&cluster, "h2", &addresses("keeps"))?, kept);
+    let moved = sh(&cluster, "h2", &addresses("six"))?;
+    ensure!(
+        matches!(moved.split_once(' '), Some((old, new)) if old == free4 && !new.contains(taken6)),
+        "{six}, then {moved}"
     );
-    soon(&cluster, "h2", &gone).map(drop)
+    let moved = sh(&cluster, "h2", &addresses("moves"))?;
+    let moved: Vec<&str> = moved.split(' ').collect();
+    ensure!(
+        matches!(moved[..], [new, old] if new != taken && old == free),
+        "{before:?}, then {moved:?}"
+    );
+    soon(
+        &cluster,
+        "h2",
+        &format!(
+            "docker exec leaves true; [ -z \"$({})\" ]",
+            addresses("leaves")
+        ),
+    )
+    .map(drop)
 }
 
 #[test]

@@ -1,0 +1,137 @@
+//! Puts a container back on the cluster's networks when the managers have lost its attachments, as by a restore.
+//!
+//! It keeps its addresses if they are still free. Otherwise it gets others, or leaves the network: no address is held twice.
+
+use swarm_proto::id::random_id;
+use swarm_proto::v1::{AttachRequest, Container, ContainerEndpoint};
+use swarm_proto::{ContainerId, TaskId};
+use tonic::{Code, Status};
+
+use super::ContainerError;
+use super::sandbox::{attach_request, attachments_of};
+use super::shared::Shared;
+use crate::attachments::Attached;
+
+/// Asks for these attachments again. Only if `may_move` does the record change; the result says whether it has.
+///
+/// # Errors
+/// The managers do not answer, or have yet to take back other attachments of this node.
+pub(crate) async fn reattach(
+    shared: &Shared,
+    container: &mut Container,
+    lost: &[TaskId],
+    may_move: bool,
+) -> Result<bool, ContainerError> {
+    let id = ContainerId::from(&container.id);
+    // What a failed change has left may have an address that is needed: it is given back first.
+    shared.attachments.keep(&id, &attachments_of(container));
+    if shared.attachments.has_surplus() {
+        return Err(ContainerError::unavailable(
+            "an address that nobody holds is not given back yet",
+        ));
+    }
+    let before = container.networking.clone().unwrap_or_default().endpoints;
+    let mut after = Vec::new();
+    for endpoint in &before {
+        let mut stays = !lost.contains(&TaskId::from(&endpoint.attachment));
+        if !stays {
+            let asked = shared.attachments.ask(as_before(container, endpoint)).await;
+            stays = granted(asked)?.is_some() || !may_move;
+        }
+        match stays {
+            true => after.push(endpoint.clone()),
+            false => after.extend(moved(shared, container, endpoint).await?),
+        }
+    }
+    let pid = container
+        .progress
+        .as_ref()
+        .map_or(0, |progress| progress.pid);
+    shared.attachments.runs(&id, pid);
+    let has_moved = after != before;
+    container.networking.get_or_insert_default().endpoints = after;
+    Ok(has_moved)
+}
+
+/// The attachment that it has, with the addresses that it has.
+fn as_before(container: &Container, endpoint: &ContainerEndpoint) -> AttachRequest {
+    let address = |is_ipv6: bool| {
+        let both = [&endpoint.address, &endpoint.address6].into_iter();
+        let mut both = both.filter_map(|addr| Some(addr.split_once('/')?.0));
+        let found = both.find(|addr| addr.contains(':') == is_ipv6);
+        found.unwrap_or_default().to_owned()
+    };
+    AttachRequest {
+        address: address(false),
+        address6: address(true),
+        ..attach_request(container, endpoint)
+    }
+}
+
+/// A new attachment, which keeps the address of one family if it can. `None`: the network has no place for it.
+async fn moved(
+    shared: &Shared,
+    container: &Container,
+    endpoint: &ContainerEndpoint,
+) -> Result<Option<ContainerEndpoint>, ContainerError> {
+    let id = ContainerId::from(&container.id);
+    let (old, wanted) = (
+        as_before(container, endpoint),
+        attach_request(container, endpoint),
+    );
+    let (name, network) = (&container.name, &endpoint.network_name);
+    for (address, address6) in [
+        (&old.address, &wanted.address6),
+        (&wanted.address, &old.address6),
+        (&wanted.address, &wanted.address6),
+    ] {
+        let attachment = random_id();
+        let request = AttachRequest {
+            id: attachment.clone(),
+            address: address.clone(),
+            address6: address6.clone(),
+            ..wanted.clone()
+        };
+        if let Some(Attached {
+            address, address6, ..
+        }) = granted(shared.attachments.attach(&id, request).await)?
+        {
+            tracing::warn!(
+                container = name,
+                network,
+                address,
+                address6,
+                "a container's address was given away: it has these now"
+            );
+            return Ok(Some(ContainerEndpoint {
+                attachment,
+                address,
+                address6,
+                ..endpoint.clone()
+            }));
+        }
+    }
+    tracing::warn!(
+        container = name,
+        network,
+        "a container leaves a network that is gone, or has no address for it"
+    );
+    Ok(None)
+}
+
+/// `None`: the managers refuse, and asking again would not help.
+fn granted(answer: Result<Attached, Status>) -> Result<Option<Attached>, ContainerError> {
+    let status = match answer {
+        Ok(attached) => return Ok(Some(attached)),
+        Err(status) => status,
+    };
+    match status.code() {
+        Code::AlreadyExists
+        | Code::FailedPrecondition
+        | Code::InvalidArgument
+        | Code::NotFound
+        | Code::PermissionDenied
+        | Code::ResourceExhausted => Ok(None),
+        _ => Err(ContainerError::unavailable(status.message())),
+    }
+}
