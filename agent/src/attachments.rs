@@ -269,7 +269,7 @@ impl Attachments {
     /// Those that were granted and that the managers do not have.
     fn missing(&self, goal: &Goal) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // Such a goal does not say what the managers have.
+        // Before the first assignments, and while the node leaves, the goal is empty whatever the managers have.
         if goal.held.revision == 0 || goal.is_leaving {
             return missing;
         }

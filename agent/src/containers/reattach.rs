@@ -12,7 +12,7 @@ use super::sandbox::{attach_request, attachments_of};
 use super::shared::Shared;
 use crate::attachments::Attached;
 
-/// Asks for these attachments again. Only if `may_move` does the record change; the result says whether it has.
+/// Asks for these attachments again. With `may_move` it may get other addresses or leave networks: then the result is true.
 ///
 /// # Errors
 /// The managers do not answer, or have yet to take back other attachments of this node.
@@ -23,7 +23,7 @@ pub(crate) async fn reattach(
     may_move: bool,
 ) -> Result<bool, ContainerError> {
     let id = ContainerId::from(&container.id);
-    // What a failed change has left may have an address that is needed: it is given back first.
+    // A failed change may have left an attachment with an address that is needed. That is given back first.
     shared.attachments.keep(&id, &attachments_of(container));
     if shared.attachments.has_surplus() {
         return Err(ContainerError::unavailable(

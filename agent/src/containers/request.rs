@@ -86,7 +86,7 @@ pub(crate) enum Change {
         lost: Vec<swarm_proto::TaskId>,
         may_move: bool,
     },
-    /// Off all networks of the cluster, at once: the node knows none of them any more.
+    /// Leaves all networks of the cluster in one step, since the node knows none of them any more.
     LeaveSwarm,
     /// By the name that the container has for the other one.
     Unlink(String),

@@ -228,7 +228,8 @@ fn limit_answers(batch: &mut Batch, filters: &Filters) {
         }
     }
     for (link, filter) in filters {
-        // Answers at published ports have another source. One to a caller that has ended must not fail for its sender.
+        // Only from `own`, since answers at published ports have another source.
+        // Only to `known`, since a late answer to a caller that has ended must not be an error for its sender.
         let (own, known) = (
             batch.add_addresses(&filter.own),
             batch.add_addresses(&filter.known),

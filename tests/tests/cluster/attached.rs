@@ -104,6 +104,7 @@ fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
     )?;
     docker(&cluster, "h2", "network connect second own")?;
     // From here on the manager has what it has read from a snapshot.
+    cluster.swarm("h1", &["recover", "--force"])?;
     let said = cluster.swarm("h1", &["init", "--force-new-cluster", "--autolock"])?;
     ensure!(said.contains("SWMKEY"), "{said}");
     cluster.swarm("h2", &["leave"])?;

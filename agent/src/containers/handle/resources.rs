@@ -301,17 +301,17 @@ impl Containers {
         loop {
             let lost = self.0.attachments.lost().await;
             let mut pause = RETRY;
-            // All of this node claim their own addresses before one of them takes a new one.
+            // Every container of this node claims its old addresses before any takes a new one.
             while !(self.reattach(&lost, false).await && self.reattach(&lost, true).await) {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);
             }
-            // The managers' next assignments have them.
+            // They count as lost until the next assignments have come: do not ask again at once.
             tokio::time::sleep(RETRY).await;
         }
     }
 
-    /// True if none has failed.
+    /// Has each of these containers ask again. True if none has failed.
     async fn reattach(&self, lost: &BTreeMap<ContainerId, Vec<TaskId>>, may_move: bool) -> bool {
         let mut is_done = true;
         for (id, lost) in lost {
