@@ -1,0 +1,1 @@
+//! Nothing in use is deleted.

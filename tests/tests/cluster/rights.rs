@@ -1,0 +1,1 @@
+//! Roles and limits, judged by what a spec really gets.

@@ -1,0 +1,1 @@
+//! Users' text in terminals, and `cp`.

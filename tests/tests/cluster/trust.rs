@@ -1,0 +1,1 @@
+//! Whom a node follows: servers, epochs, roots, and what workers claim.
