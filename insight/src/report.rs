@@ -122,6 +122,7 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     // No node has a session before the recovery is finished.
     if !state.is_gathering() {
         nodes(view, facts, &mut found);
+        shared_hostnames(view, &mut found);
     }
     networks(view, &mut found);
     certificates(view, &mut found);
@@ -303,6 +304,28 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
             }
             None => {}
         }
+    }
+}
+
+/// Reports nodes that joined with the same hostname. Constraints ignore case.
+fn shared_hostnames(view: &View<'_>, found: &mut Found) {
+    let mut by_name: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for node in view.state.nodes() {
+        let ids = by_name.entry(node.hostname().to_lowercase()).or_default();
+        ids.push(&node.id);
+    }
+    for (name, ids) in by_name.into_iter().filter(|(_, ids)| ids.len() > 1) {
+        let text = format!(
+            "{} nodes have the same hostname, and a `node.hostname` constraint matches all of them: {}",
+            ids.len(),
+            ids.join(", ")
+        );
+        found.tell(
+            Severity::Warning,
+            format!("node {name}"),
+            text,
+            "rename a host and restart its swarmd, or `swarm node rm` the ID of a node that is gone",
+        );
     }
 }
 

@@ -40,6 +40,7 @@ use super::hub::{Hub, Update, removed};
 use super::intake::{Intake, Report};
 use super::liveness::{Liveness, grace, heartbeat_period};
 use super::relay::Relay;
+use crate::scheduler::constraint::same;
 
 /// Messages that wait for the connection to take them, each of at most 128 KiB
 /// or one object.
@@ -131,7 +132,7 @@ struct Session {
     outbound: Outbound,
     /// The newest revision sent that takes a task out of balancing: the leader may wait for it.
     awaited: AtomicU64,
-    /// The node's description, while a part of it waits for the last manager to be upgraded.
+    /// The node's description, while a part of it waits for the last manager to be upgraded, or for its hostname to be free.
     withheld: Mutex<Option<Box<NodeDescription>>>,
     /// The newest revision sent: the hub may wait for it.
     sent: AtomicU64,
@@ -243,6 +244,15 @@ impl Session {
                 .any(|known| known.tunnel_key == key)
     }
 
+    /// The recorded hostname, if `wanted` is a change to that of another node. Constraints would send this node the
+    /// other's tasks and secrets.
+    fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
+        let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
+        let mut others = state.nodes().filter(|node| node.id != *self.node_id);
+        (!same(recorded, wanted) && others.any(|node| same(node.hostname(), wanted)))
+            .then(|| recorded.clone())
+    }
+
     /// Has the node's description and address written, if they are news.
     async fn describe(&self, state: &State, mut described: NodeDescription) -> Result<(), Status> {
         if described.encoded_len() > DESCRIPTION_MAX {
@@ -254,6 +264,23 @@ impl Session {
         // Older managers would not keep these, and all must have one state.
         let level = state.feature_level();
         *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
+        let recorded = state
+            .node(&self.node_id)
+            .and_then(|node| node.description.as_ref());
+        let mut kept_name = self.refuse_rename(state, &described.hostname);
+        if kept_name.is_none() && recorded.is_some_and(|old| old.hostname != described.hostname) {
+            // This replica may not know the name's holder yet.
+            let newest = self.newest_state().await?;
+            kept_name = self.refuse_rename(&newest, &described.hostname);
+        }
+        if let Some(name) = kept_name {
+            *self.withheld.lock() = Some(Box::new(described.clone()));
+            let wanted = std::mem::replace(&mut described.hostname, name);
+            described.problems.push(format!(
+                "its new hostname {wanted:?} is refused because another node has it: rename this host, or \
+                 remove the other node with `swarm node rm`"
+            ));
+        }
         if level < level::NETWORKS || self.is_anothers(state, &described.tunnel_key) {
             described.tunnel_key.clear();
         }

@@ -209,7 +209,8 @@ pub(crate) fn label(key: &str, prefix: &str) -> Option<String> {
     valid.then(|| name.to_owned())
 }
 
-fn same(left: &str, right: &str) -> bool {
+/// Whether a constraint takes two values for equal.
+pub(crate) fn same(left: &str, right: &str) -> bool {
     left.eq_ignore_ascii_case(right)
         || (!(left.is_ascii() && right.is_ascii()) && left.to_lowercase() == right.to_lowercase())
 }
