@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom as _;
+use swarm_identity::identity::trust::{self, Distrust};
 use swarm_proto::SessionId;
 use swarm_proto::defaults::{HEARTBEAT, MESSAGE_MAX};
 use swarm_proto::errors::with_causes;
@@ -65,11 +66,40 @@ pub trait Connector: Send + Sync + 'static {
     /// # Errors
     /// A sentence, when `addr` makes no sense.
     fn channel(&self, addr: &str) -> Result<Channel, String>;
+
+    /// Takes note of the current managers, which later connections are checked against.
+    fn learn(&self, _info: &SessionInfo) {}
+
+    /// Checks that this node may follow the manager at `addr`, which has reported `epoch` if that is given.
+    fn verify<'a>(
+        &'a self,
+        _addr: &'a str,
+        _epoch: Option<u64>,
+    ) -> BoxFuture<'a, Result<(), Distrust>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }
 
 impl Connector for Arc<swarm_identity::Identity> {
     fn channel(&self, addr: &str) -> Result<Channel, String> {
         swarm_identity::Identity::session_channel(self, addr).map_err(|error| error.to_string())
+    }
+
+    fn learn(&self, info: &SessionInfo) {
+        trust::learn(self, info);
+    }
+
+    fn verify<'a>(
+        &'a self,
+        addr: &'a str,
+        epoch: Option<u64>,
+    ) -> BoxFuture<'a, Result<(), Distrust>> {
+        Box::pin(async move {
+            match epoch {
+                Some(epoch) => trust::verify_epoch(self, addr, epoch).await,
+                None => trust::verify(self, addr).await.map(drop),
+            }
+        })
     }
 }
 
@@ -125,8 +155,8 @@ enum SessionError {
     Removed { addr: String, status: String },
     #[error("manager {addr} did not register this node within {waited:?}")]
     Slow { addr: String, waited: Duration },
-    #[error("manager {0} is from before the recovery of the cluster")]
-    Outdated(String),
+    #[error(transparent)]
+    Distrusted(#[from] Distrust),
     #[error("manager {0} ended the session")]
     Closed(String),
     #[error("manager {0} answers out of turn")]
@@ -163,7 +193,15 @@ enum End {
 }
 
 impl SessionLoop {
-    pub async fn run(mut self) {
+    /// Passes the stored managers to the connector at once, before any other loop of the node connects.
+    pub fn run(self) -> impl Future<Output = ()> {
+        if let Some(info) = &self.state.borrow().info {
+            self.connector.learn(info);
+        }
+        self.keep_session()
+    }
+
+    async fn keep_session(mut self) {
         let mut choice = Choice::default();
         loop {
             let known = self.state.borrow().info.clone();
@@ -171,9 +209,17 @@ impl SessionLoop {
             let addr = choice.next(&mut rand::rng());
             let began = Instant::now();
             let cancel = self.cancel.clone();
+            let attempt = async {
+                let result = self.session(addr.as_deref(), choice.patience()).await;
+                // A removal ends all tasks, and the error does not say which epoch it comes from.
+                if let Err(SessionError::Removed { addr, .. }) = &result {
+                    self.connector.verify(addr, None).await?;
+                }
+                result
+            };
             let result = tokio::select! {
                 () = cancel.cancelled() => return,
-                result = self.session(addr.as_deref(), choice.patience()) => result,
+                result = attempt => result,
             };
             let error = match result {
                 Ok(_) => return,
@@ -257,9 +303,19 @@ impl SessionLoop {
         };
         let epoch = |info: &Option<SessionInfo>| info.as_ref().map_or(0, |info| info.epoch);
         if epoch(&registered.info) < epoch(&self.state.borrow().info) {
-            return Err(SessionError::Outdated(addr.to_owned()));
+            return Err(Distrust::Outdated(addr.to_owned()).into());
         }
-        let period = self.begin(addr, registered);
+        let period = heartbeat_period(&registered);
+        let mut verified = self.connector.verify(addr, Some(epoch(&registered.info)));
+        // This may wait for unreachable managers, and the node must not be marked down meanwhile.
+        loop {
+            match tokio::time::timeout(period.mul_f64(BEAT), &mut verified).await {
+                Ok(result) => break result?,
+                Err(_) => drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat {})))),
+            }
+        }
+        drop(verified);
+        self.begin(addr, registered);
         let mut live = Live {
             addr: addr.to_owned(),
             outbox,
@@ -275,7 +331,7 @@ impl SessionLoop {
         live.run(self, period).await
     }
 
-    fn begin(&self, addr: &str, registered: Registered) -> Duration {
+    fn begin(&self, addr: &str, registered: Registered) {
         tracing::info!(manager = addr, session = %registered.session_id, "registered");
         self.state.send_modify(|state| {
             state.manager = Some(addr.to_owned());
@@ -286,18 +342,22 @@ impl SessionLoop {
             self.learn(info);
         }
         self.reporter.restart();
-        let period = registered
-            .heartbeat_period
-            .and_then(|period| Duration::try_from(period).ok())
-            .unwrap_or(HEARTBEAT);
-        period.clamp(Duration::from_millis(20), Duration::from_secs(600))
     }
 
     /// The worker watches the state, and saves what is new.
     fn learn(&self, mut info: SessionInfo) {
         info.managers.truncate(MANAGERS_MAX);
+        self.connector.learn(&info);
         self.state.send_modify(|state| state.info = Some(info));
     }
+}
+
+fn heartbeat_period(registered: &Registered) -> Duration {
+    let period = registered
+        .heartbeat_period
+        .and_then(|period| Duration::try_from(period).ok())
+        .unwrap_or(HEARTBEAT);
+    period.clamp(Duration::from_millis(20), Duration::from_secs(600))
 }
 
 /// A registered session.

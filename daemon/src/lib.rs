@@ -18,6 +18,7 @@ mod local;
 pub mod manager;
 pub mod member;
 pub mod node;
+mod raft_dir;
 mod recovery;
 pub mod remote;
 pub mod settings;

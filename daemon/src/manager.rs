@@ -2,13 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use swarm_disk::{Disk, Threads};
+use swarm_identity::identity::trust::may_be_later_epoch;
 use swarm_identity::{
     AuthorizeLayer, Check, Connection, DataKey, Identity, KeyStore, Listener, grpc_server,
 };
@@ -30,6 +31,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::environment::Tune;
+use crate::raft_dir::{RaftDir, Reason};
 use crate::survivor::{self, HandedOver};
 use crate::switch::ManagerSlot;
 use crate::timing::{DRAIN_MAX, LEAVE_GROUP_MAX};
@@ -44,13 +46,13 @@ pub struct ManagerContext {
     /// This node's identity.
     pub identity: Arc<Identity>,
     /// What log and snapshots are encrypted with.
-    pub data_key: DataKey,
+    pub(crate) data_key: Arc<Mutex<DataKey>>,
     /// Where both are kept.
     pub key_store: KeyStore,
     /// host:port of the managers that this node was last told to join.
     pub remotes: Vec<String>,
     /// Where they are.
-    pub raft_dir: PathBuf,
+    pub(crate) raft_dir: RaftDir,
     /// What that is on.
     pub disk: Arc<dyn Disk>,
     /// Where consensus runs and the disk is waited for.
@@ -74,10 +76,10 @@ impl ManagerContext {
     #[must_use]
     pub fn raft_config(&self) -> RaftConfig {
         let mut config = RaftConfig::new(
-            self.raft_dir.clone(),
+            self.raft_dir.path(),
             self.advertise_addr.to_string(),
             Arc::clone(&self.identity),
-            self.data_key.clone(),
+            self.data_key(),
         );
         config.disk = Arc::clone(&self.disk);
         config.threads = self.threads;
@@ -89,17 +91,48 @@ impl ManagerContext {
     pub(crate) fn handed_over(&self) -> HandedOver {
         HandedOver::new(
             Arc::clone(&self.disk),
-            self.raft_dir.join("holdings"),
-            &self.data_key,
+            self.raft_dir.path().join("holdings"),
+            &self.data_key(),
         )
     }
 
-    /// Removes what the node has of the raft group.
-    ///
-    /// # Errors
-    /// A file cannot be removed.
-    pub fn wipe_raft(&self) -> Result<()> {
-        remove_dir(&*self.disk, &self.raft_dir)
+    pub(crate) fn data_key(&self) -> DataKey {
+        self.data_key.lock().clone()
+    }
+
+    /// Gives up the log of a manager that was expelled or has a worker's certificate. The manager must not be running.
+    pub(crate) async fn retire_log(&self) -> Result<()> {
+        self.raft_dir.retire(self.retirement_reason().await).await
+    }
+
+    /// Derives the reason from the log and the certificate, so that it is the same after a restart.
+    async fn retirement_reason(&self) -> Reason {
+        let (as_of, approved) = (self.identity.peer().as_of, self.identity.trust().approved());
+        let is_superseded = |epoch, index| approved > epoch || may_be_later_epoch(index, as_of);
+        // A cluster that was never recovered needs no look at the log.
+        if !self.raft_dir.has_log() || !is_superseded(0, 0) {
+            return Reason::Demoted;
+        }
+        match swarm_raft::salvage(&self.raft_config()).await {
+            Ok(state) if state.is_gathering() => Reason::AbandonedRecovery,
+            Ok(state) if state.cluster().is_none() => Reason::FailedStart,
+            Ok(state) if is_superseded(state.epoch(), state.index()) => Reason::LaterEpoch,
+            Ok(_) => Reason::Demoted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the Raft log");
+                Reason::Unexplained
+            }
+        }
+    }
+
+    /// Makes sure that the node's key file opens no kept log, before it is unlocked or used for a new log.
+    pub(crate) fn rotate_data_key(&self) -> Result<()> {
+        if self.raft_dir.rotate_data_key()?
+            && let Some(stored) = self.key_store.load()?
+        {
+            *self.data_key.lock() = stored.data_key;
+        }
+        Ok(())
     }
 }
 
@@ -118,9 +151,8 @@ pub enum Beginning {
 impl Beginning {
     /// From the log if there is one; otherwise (a crash cut the first start
     /// short, or the node was just promoted) it joins.
-    #[must_use]
-    pub fn resume(disk: &dyn Disk, raft_dir: &Path, remotes: Vec<String>) -> Self {
-        if RaftNode::exists(disk, raft_dir) {
+    pub(crate) fn resume(raft_dir: &RaftDir, remotes: Vec<String>) -> Self {
+        if raft_dir.has_log() {
             Self::Resume
         } else {
             Self::Join(remotes)
@@ -177,6 +209,11 @@ impl RunningManager {
         let raft = unless_stopped(stop, member)
             .await
             .context("starting the raft member")?;
+        let replica = Arc::downgrade(&raft);
+        context.identity.trust().set_replica(Some(Box::new(move || {
+            let known = replica.upgrade().map(|raft| survivor::known(&raft));
+            known.unwrap_or_default()
+        })));
         let manager = Manager::start(ManagerConfig::new(
             raft.clone(),
             Arc::clone(&context.identity),
@@ -353,6 +390,7 @@ impl RunningManager {
         context.slot.close(crate::switch::PREPARING);
         self.manager.stop().await;
         self.raft.shutdown().await;
+        self.identity.trust().set_replica(None);
         self.cancel.cancel();
         let drained = Instant::now() + DRAIN_MAX;
         for mut server in [self.server, self.urgent_server] {
@@ -373,22 +411,12 @@ async fn open_journal(context: &ManagerContext) -> Option<Journal> {
     if context.journal_max == 0 {
         return None;
     }
-    let dir = context.raft_dir.join("journal");
-    let (disk, key) = (Arc::clone(&context.disk), &context.data_key);
+    let dir = context.raft_dir.path().join("journal");
+    let (disk, key) = (Arc::clone(&context.disk), &context.data_key());
     let opened = Journal::open(disk, context.threads, dir, key, context.journal_max).await;
     opened
         .inspect_err(|error| tracing::warn!(%error, "what happens is not remembered: no journal"))
         .ok()
-}
-
-/// Removes a directory with what is in it; one that is not there is fine.
-pub fn remove_dir(disk: &dyn Disk, dir: &std::path::Path) -> anyhow::Result<()> {
-    match disk.remove_dir(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("removing {}", dir.display()))
-        }
-        _ => Ok(()),
-    }
 }
 
 async fn unless_stopped<T>(

@@ -455,12 +455,13 @@ async fn match_role(
     if let Some(former) = manager.take_if(expelled) {
         former.stop(context).await;
         // Of no use under a raft ID that the group has given up.
-        context.wipe_raft()?;
+        context.retire_log().await?;
     }
     match (context.identity.role(), manager.is_some()) {
         (NodeRole::Manager, false) => {
             context.slot.close(PREPARING);
-            let beginning = Beginning::resume(&*context.disk, &context.raft_dir, remotes);
+            context.rotate_data_key()?;
+            let beginning = Beginning::resume(&context.raft_dir, remotes);
             *manager = Some(RunningManager::start(context, beginning, stop).await?);
             tracing::info!("this node is a manager now");
         }
@@ -471,7 +472,8 @@ async fn match_role(
             }
             context.slot.close(WORKER);
             // It was taken out of the group; as a manager again it will be a new member.
-            context.wipe_raft()?;
+            context.retire_log().await?;
+            context.rotate_data_key()?;
             // Only managers are locked.
             context.key_store.seal_with(None)?;
         }

@@ -4,16 +4,18 @@
 //! lock, so that only one of them happens at a time. What is half-made when a
 //! step fails is removed again.
 
+mod kept_log;
 mod questions;
 mod recovery;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use swarm_agent::network::Dataplane;
 use swarm_agent::owner::Owner;
 use swarm_agent::runtime::RuntimeError;
@@ -31,15 +33,15 @@ use swarm_proto::v1::{
     InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, LeaveClusterResponse,
     NodeRole, OpenDashboardResponse,
 };
-use swarm_raft::RaftNode;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, mpsc};
 use tonic::Status;
 
 use crate::address;
 use crate::environment::Environment;
 use crate::init;
-use crate::manager::{Beginning, ManagerContext, RunningManager, remove_dir};
+use crate::manager::{Beginning, ManagerContext, RunningManager};
 use crate::member::{MemberConfig, Membership};
+use crate::raft_dir::{RaftDir, Reason};
 use crate::settings::Settings;
 use crate::switch::{LOCKED, ManagerSlot, NOT_IN_A_SWARM};
 use crate::timing::{BUSY_MAX, CLEAN_MAX};
@@ -63,6 +65,9 @@ pub struct HeldNode(OwnedRwLockWriteGuard<Option<Membership>>);
 pub struct Node {
     on: Environment,
     keys: KeyStore,
+    raft_dir: RaftDir,
+    /// The findings of `recover --from-agents` that root was shown last.
+    reviewed: Mutex<BTreeSet<String>>,
     slot: ManagerSlot,
     /// Why the process must end: said to `main`.
     fatal: mpsc::Sender<String>,
@@ -80,8 +85,12 @@ impl Node {
         fatal: mpsc::Sender<String>,
     ) -> Arc<Self> {
         slot.close(NOT_IN_A_SWARM);
+        let keys = KeyStore::new(environment.data_dir.join("certificates"));
+        let (disk, data_dir) = (Arc::clone(&environment.disk), environment.data_dir.clone());
         Arc::new(Self {
-            keys: KeyStore::new(environment.data_dir.join("certificates")),
+            raft_dir: RaftDir::new(disk, data_dir, keys.clone()),
+            reviewed: Mutex::default(),
+            keys,
             on: environment,
             slot,
             fatal,
@@ -111,6 +120,7 @@ impl Node {
     }
 
     async fn resume_in(&self, member: &mut Option<Membership>) -> anyhow::Result<()> {
+        self.raft_dir.remove_stray_keys()?;
         let stored = match self.keys.load() {
             Err(KeyStoreError::Locked) => {
                 tracing::warn!("{LOCKED}");
@@ -134,7 +144,11 @@ impl Node {
         let settings = Settings::load(&self.on.data_dir)?;
         let (Some(stored), Some(settings)) = (stored, settings) else {
             // A crash between the two steps of a join leaves one of them: it was not acknowledged.
-            self.forget()?;
+            let reason = match Settings::to_clean(&self.on.data_dir) {
+                true => Reason::Left,
+                false => Reason::Unexplained,
+            };
+            self.forget(reason).await?;
             if let Some(warning) = self.clean().await {
                 tracing::warn!("{warning}");
             }
@@ -143,8 +157,7 @@ impl Node {
         let identity = Identity::on(stored.material, Arc::clone(&self.on.net))?;
         // A manager that has to join first (a crash cut that short, or the group has taken it out)
         // does so while the node runs: it may be that it is to be a worker.
-        let goes_on = identity.role() == NodeRole::Manager
-            && RaftNode::exists(&*self.on.disk, &self.raft_dir());
+        let goes_on = identity.role() == NodeRole::Manager && self.raft_dir.has_log();
         let beginning = goes_on.then_some(Beginning::Resume);
         *member = Some(
             self.start(identity, stored.data_key, settings, beginning)
@@ -244,6 +257,9 @@ impl Node {
                 role: known.identity.role().into(),
             };
             let mut settings = known.known.clone();
+            if let Some(epoch) = recovery::epoch_at(known, &remotes).await {
+                settings.approved_epoch = epoch;
+            }
             settings.remotes = remotes;
             settings.save(&self.on.data_dir).map_err(failed)?;
             return self.restart(HeldNode(member)).await.map(|()| answer);
@@ -343,7 +359,8 @@ impl Node {
             Ok(member) => Ok(member),
             Err(error) => {
                 self.slot.close(NOT_IN_A_SWARM);
-                self.forget()
+                self.forget(Reason::FailedStart)
+                    .await
                     .with_context(|| format!("undoing after: {error:#}"))?;
                 Err(error)
             }
@@ -372,12 +389,13 @@ impl Node {
         if let Some(trouble) = &place.trouble {
             tracing::warn!("{trouble}");
         }
+        identity.trust().approve(settings.approved_epoch);
         let context = ManagerContext {
             identity,
-            data_key,
+            data_key: Arc::new(Mutex::new(data_key)),
             key_store: self.keys.clone(),
             remotes: settings.remotes.clone(),
-            raft_dir: self.raft_dir(),
+            raft_dir: self.raft_dir.clone(),
             disk: Arc::clone(&self.on.disk),
             threads: self.on.threads,
             tune: Arc::clone(&self.on.tune),
@@ -440,7 +458,11 @@ impl Node {
             Ok(dashboard) => dashboard.close().await.err(),
             Err(_) => None,
         };
-        let forgotten = self.forget().err().map(|error| format!("{error:#}"));
+        let forgotten = self
+            .forget(Reason::Left)
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
         let uncleaned = self.clean().await;
         let warning = served.into_iter().chain(forgotten).chain(uncleaned);
         let warning: Vec<String> = warning.collect();
@@ -678,21 +700,17 @@ impl Node {
         Ok(settings)
     }
 
-    fn raft_dir(&self) -> PathBuf {
-        self.on.data_dir.join("raft")
-    }
-
-    fn agent_dir(&self) -> PathBuf {
-        self.on.data_dir.join("agent")
-    }
-
-    /// Removes everything that makes this node part of a swarm. Images stay.
-    fn forget(&self) -> anyhow::Result<()> {
+    /// Removes everything that makes this node part of a swarm. Images and kept logs stay.
+    async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
         // The settings first: without them nothing is resumed.
         Settings::remove(&self.on.data_dir)?;
+        // Before the keys: a log that is kept needs a copy of them.
+        self.raft_dir.retire(reason).await?;
         self.keys.wipe()?;
-        for dir in [self.agent_dir(), self.raft_dir()] {
-            remove_dir(&*self.on.disk, &dir)?;
+        let agent_dir = self.on.data_dir.join("agent");
+        if self.on.disk.exists(&agent_dir) {
+            (self.on.disk.remove_dir(&agent_dir))
+                .with_context(|| format!("removing {}", agent_dir.display()))?;
         }
         Ok(())
     }

@@ -82,6 +82,9 @@ impl Recovery for Service {
     ) -> Result<Response<Recovered>, Status> {
         let (node, mut messages) = self.owned(request);
         let first = messages.message().await?.unwrap_or_default();
+        if !first.kept_log.is_empty() {
+            return finish(async move { node.restore_kept(first).await }).await;
+        }
         let (mut file, passphrase) = (first.data.to_vec(), first.passphrase.clone());
         while let Some(next) = messages.message().await? {
             file.extend_from_slice(&next.data);
@@ -108,10 +111,16 @@ impl Recovery for Service {
     }
 
     async fn survey(&self, _: Request<Nothing>) -> Result<Response<SurveyResponse>, Status> {
-        let replicas = self.0.survey().await?;
+        let kept_logs = self.0.kept_logs();
+        let (objection, replicas) = match self.0.survey().await {
+            Ok(replicas) => (objection(&replicas).unwrap_or_default(), replicas),
+            Err(status) if kept_logs.is_empty() => return Err(status),
+            Err(status) => (status.message().to_owned(), Vec::new()),
+        };
         Ok(Response::new(SurveyResponse {
-            objection: objection(&replicas).unwrap_or_default(),
             replicas,
+            objection,
+            kept_logs,
         }))
     }
 

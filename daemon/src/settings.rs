@@ -29,6 +29,9 @@ pub struct Settings {
     /// How the address for VXLAN packets was chosen.
     #[serde(default)]
     pub data_path_from: Option<Origin>,
+    /// The epoch of the manager that root last named with `swarm join` on this member; 0 if none.
+    #[serde(default)]
+    pub approved_epoch: u64,
 }
 
 /// Where the node is now.
@@ -96,6 +99,7 @@ impl Settings {
             remotes,
             advertise_from: None,
             data_path_from: None,
+            approved_epoch: 0,
         }
     }
 

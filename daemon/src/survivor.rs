@@ -9,14 +9,14 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use prost::Message as _;
 use swarm_disk::Disk;
+use swarm_identity::identity::trust::{self, Known};
 use swarm_identity::net::Net;
 use swarm_identity::seal::Sealer;
 use swarm_identity::{Caller, DataKey, Identity, JoinError, KeyStore, RenewError, is_manager};
 use swarm_manager::orchestrator::view::is_live;
-use swarm_proto::errors::{chain, with_causes};
-use swarm_proto::v1::survivor_client::SurvivorClient;
+use swarm_proto::errors::chain;
 use swarm_proto::v1::survivor_server::{Survivor, SurvivorServer};
-use swarm_proto::v1::{Holdings, Nothing, ObjectKind, Replica};
+use swarm_proto::v1::{Holdings, ManagerPeer, Nothing, ObjectKind, Replica};
 use swarm_raft::RaftNode;
 use swarm_store::{Consensus as _, State};
 use tokio::time::timeout;
@@ -40,6 +40,18 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// The epoch and the members of the Raft group, by the newest entry of this manager's log.
+pub(crate) fn known(raft: &RaftNode) -> Known {
+    let managers = raft.members().into_iter().map(|member| ManagerPeer {
+        node_id: member.node_id.to_string(),
+        addr: member.addr,
+    });
+    Known {
+        managers: managers.collect(),
+        epoch: raft.store().state().epoch(),
+    }
+}
+
 /// What this manager has.
 pub(crate) async fn replica(raft: &RaftNode) -> Replica {
     let has_quorum = matches!(timeout(QUORUM_MAX, raft.read()).await, Ok(Ok(_)));
@@ -50,25 +62,15 @@ pub(crate) async fn replica(raft: &RaftNode) -> Replica {
         index,
         has_quorum,
         objects: counts(&state),
+        managers: known(raft).managers,
         ..Replica::default()
     }
 }
 
 /// What the manager at `addr` has, or why it does not say.
 pub(crate) async fn ask(identity: &Arc<Identity>, addr: String) -> Replica {
-    let asked = async {
-        let mut client =
-            SurvivorClient::new(identity.channel(&addr).map_err(|error| error.to_string())?);
-        let answer = timeout(REPLICA_MAX, client.get_replica(Nothing {}))
-            .await
-            .map_err(|_| "no answer")?;
-        answer.map_err(|status| with_causes(status.message().to_owned(), &status))
-    };
-    match asked.await {
-        Ok(answer) => Replica {
-            addr,
-            ..answer.into_inner()
-        },
+    match trust::query(identity, &addr).await {
+        Ok(server) => server.replica,
         Err(error) => Replica {
             addr,
             error,
@@ -95,18 +97,20 @@ pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
     })
 }
 
-/// Asks the managers that this one misses whether the cluster has gone on without it. Ends when it has: this one is a
-/// worker then, or was removed.
+/// Asks unreachable managers, and the join addresses, whether the cluster has gone on in a later epoch. Expels this
+/// manager if [`trust::verify`] accepts that epoch: the node is a worker then, or was removed.
 pub(crate) async fn follow_epoch(
     raft: Arc<RaftNode>,
     identity: Arc<Identity>,
     keys: KeyStore,
     remotes: Vec<String>,
 ) {
-    // Only a leader knows whom it misses. A follower asks once, since `swarm join` may have named the survivor.
-    let mut is_first = true;
+    let mut reported = BTreeSet::new();
     loop {
-        let has_leader = raft.leadership().borrow().leader.is_some();
+        // A member that has just joined has no state yet, but an ID of its epoch.
+        let own_epoch = || raft.store().state().epoch().max(raft.raft_id());
+        // Only a leader knows which members are unreachable.
+        let has_leader = raft.has_leader();
         let others = raft
             .members()
             .into_iter()
@@ -115,7 +119,7 @@ pub(crate) async fn follow_epoch(
             .filter(|member| !has_leader || !member.reachable)
             .map(|member| member.addr)
             .collect();
-        if std::mem::take(&mut is_first) || !missed.is_empty() {
+        if identity.trust().approved() > own_epoch() || !missed.is_empty() {
             missed.extend(remotes.iter().cloned());
         }
         let mut answers: FuturesUnordered<_> = missed
@@ -123,28 +127,39 @@ pub(crate) async fn follow_epoch(
             .map(|addr| ask(&identity, addr))
             .collect();
         while let Some(other) = answers.next().await {
-            // A member that has just joined has no state yet, but an ID of its epoch.
-            if other.epoch > raft.store().state().epoch().max(raft.raft_id()) {
-                // First of all, so that it does not join the others of its own epoch again.
-                match swarm_identity::renew(&identity, &keys, std::slice::from_ref(&other.addr))
-                    .await
-                {
-                    Err(error) if !is_removed(&error) => tracing::warn!(
-                        error = chain(&error),
-                        "cannot follow the recovered cluster yet"
-                    ),
-                    _ => {
-                        let reason = format!(
-                            "the cluster was recovered without this manager, and goes on at {}",
-                            other.addr
-                        );
-                        tracing::warn!("{reason}");
-                        return raft.expel(reason);
-                    }
+            // Without a list of managers, any server would pass.
+            if other.epoch <= own_epoch() || identity.trust().known().managers.is_empty() {
+                continue;
+            }
+            match enter_epoch(&identity, &keys, &other.addr).await {
+                Ok(()) => {
+                    let reason = format!(
+                        "the cluster was recovered without this manager, and goes on at {}",
+                        other.addr
+                    );
+                    tracing::warn!("{reason}");
+                    return raft.expel(reason);
                 }
+                Err(error) if reported.insert((other.addr, other.epoch)) => {
+                    tracing::warn!(error = chain(&error), "not following a later epoch");
+                }
+                Err(error) => tracing::debug!(error = chain(&error), "not following a later epoch"),
             }
         }
         tokio::time::sleep(EPOCH_LOOK).await;
+    }
+}
+
+/// Verifies the manager at `addr` and gets a certificate of its epoch, unless this node was removed there.
+async fn enter_epoch(
+    identity: &Arc<Identity>,
+    keys: &KeyStore,
+    addr: &str,
+) -> Result<(), RenewError> {
+    trust::verify(identity, addr).await?;
+    match swarm_identity::renew(identity, keys, &[addr.to_owned()]).await {
+        Err(error) if !is_removed(&error) => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -242,13 +257,14 @@ impl Service {
 impl Survivor for Service {
     async fn get_replica(&self, request: Request<Nothing>) -> Result<Response<Replica>, Status> {
         let (raft, caller) = (self.raft()?, Caller::of(&request));
-        let state = raft.store().state();
+        let (state, replica) = (raft.store().state(), replica(&raft).await);
         Ok(Response::new(
             match caller.peer().and_then(|peer| state.node(&peer.node_id)) {
-                Some(_) => replica(&raft).await,
-                // A manager that was removed must learn that its epoch is over.
+                Some(_) => replica,
+                // A removed node must learn that its epoch is over, and that this manager is current.
                 None => Replica {
-                    epoch: state.epoch(),
+                    epoch: replica.epoch,
+                    has_quorum: replica.has_quorum,
                     ..Replica::default()
                 },
             },

@@ -4,11 +4,15 @@
 //! connections that exist keep what they were made with. Opens connections;
 //! starts no loops.
 
+pub mod trust;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WantsClientCert};
@@ -23,6 +27,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use zeroize::Zeroizing;
 
+use self::trust::{Distrust, Trust};
 use crate::PeerIdentity;
 use crate::ca::RootDigest;
 use crate::cert::{self, CertError, Leaf, Renewal, Validity};
@@ -136,6 +141,7 @@ pub struct Identity {
     live: ArcSwap<Live>,
     generation: watch::Sender<u64>,
     net: Arc<dyn Net>,
+    trust: Trust,
 }
 
 impl Identity {
@@ -156,7 +162,14 @@ impl Identity {
             live: ArcSwap::from_pointee(Live::new(material)?),
             generation: watch::Sender::new(0),
             net,
+            trust: Trust::default(),
         }))
+    }
+
+    /// What the servers of its connections are checked against.
+    #[must_use]
+    pub fn trust(&self) -> &Trust {
+        &self.trust
     }
 
     /// What its connections are made on.
@@ -268,12 +281,12 @@ impl Identity {
 
     /// A connection to the manager at `addr` (host:port), made when it is first
     /// used and made again when it is lost, each time with the newest
-    /// certificate. The other side must hold a manager's certificate of this cluster.
+    /// certificate. The other side must be a current manager of this cluster: see [`trust`].
     ///
     /// # Errors
     /// `addr` is not host:port.
     pub fn channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
-        self.connect(addr, CALLS, |live| &live.client)
+        self.connect(addr, CALLS, |live| &live.client, Some(self.admission(addr)))
     }
 
     /// The same, for an agent's session: it must send something every few seconds. A host that has answered is
@@ -282,16 +295,29 @@ impl Identity {
     /// # Errors
     /// `addr` is not host:port.
     pub fn session_channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
-        self.connect(addr, SESSIONS, |live| &live.client)
+        self.connect(
+            addr,
+            SESSIONS,
+            |live| &live.client,
+            Some(self.admission(addr)),
+        )
     }
 
     /// The same, for what must not wait behind other work at the other side: see
-    /// [`crate::Listener::incoming_with_urgent`].
+    /// [`crate::Listener::incoming_with_urgent`]. Any manager's certificate is accepted: Raft messages name their
+    /// receiver and epoch, and an election must not depend on a quorum.
     ///
     /// # Errors
     /// `addr` is not host:port.
     pub fn urgent_channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
-        self.connect(addr, CALLS, |live| &live.urgent)
+        self.connect(addr, CALLS, |live| &live.urgent, None)
+    }
+
+    fn admission(self: &Arc<Self>, addr: &str) -> ServerCheck {
+        let (identity, addr) = (Arc::clone(self), Arc::<str>::from(addr));
+        Arc::new(move |node_id| {
+            trust::admit(Arc::clone(&identity), Arc::clone(&addr), node_id).boxed()
+        })
     }
 
     /// With the configuration that is in use whenever a connection is made.
@@ -300,11 +326,11 @@ impl Identity {
         addr: &str,
         probes: Probes,
         config: fn(&Live) -> &Arc<ClientConfig>,
+        check: Option<ServerCheck>,
     ) -> Result<Channel, AddrError> {
         let identity = Arc::clone(self);
-        connect_lazy(Arc::clone(&self.net), addr, probes, move || {
-            Arc::clone(config(&identity.live.load()))
-        })
+        let config = move || Arc::clone(config(&identity.live.load()));
+        connect_checked(Arc::clone(&self.net), addr, probes, config, check)
     }
 
     /// TLS for the next connection that is accepted.
@@ -334,6 +360,19 @@ pub(crate) fn connect_lazy(
     probes: Probes,
     config: impl Fn() -> Arc<ClientConfig> + Clone + Send + Sync + 'static,
 ) -> Result<Channel, AddrError> {
+    connect_checked(net, addr, probes, config, None)
+}
+
+/// Decides on the server's node ID after each handshake, before any request is sent.
+type ServerCheck = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<(), Distrust>> + Send + Sync>;
+
+fn connect_checked(
+    net: Arc<dyn Net>,
+    addr: &str,
+    probes: Probes,
+    config: impl Fn() -> Arc<ClientConfig> + Clone + Send + Sync + 'static,
+    check: Option<ServerCheck>,
+) -> Result<Channel, AddrError> {
     let wrong = || AddrError {
         addr: addr.to_owned(),
     };
@@ -353,6 +392,7 @@ pub(crate) fn connect_lazy(
     let target: Arc<str> = addr.into();
     let connector = tower::service_fn(move |_: http::Uri| {
         let (net, target, config) = (Arc::clone(&net), Arc::clone(&target), config());
+        let check = check.clone();
         async move {
             let connect = async {
                 let answered = tokio::time::timeout(CONNECT_TIMEOUT, net.connect(&target));
@@ -365,6 +405,12 @@ pub(crate) fn connect_lazy(
             let stream = tokio::time::timeout(probes.connect, connect)
                 .await
                 .map_err(|_| too_late(&target, probes.connect))??;
+            if let Some(check) = check {
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let leaf = Leaf::from_der(chain.first().map_or(&[][..], |der| der.as_ref()));
+                let node_id = leaf.map_err(std::io::Error::other)?.identity.node_id;
+                check(node_id).await.map_err(std::io::Error::other)?;
+            }
             Ok::<_, std::io::Error>(TokioIo::new(stream))
         }
     });

@@ -180,6 +180,31 @@ impl KeyStore {
         self.write(&Stored { material, ..old }, lock.as_ref())
     }
 
+    /// Replaces the data key with a new one; whatever the old one encrypted no longer opens with this file.
+    ///
+    /// # Errors
+    /// The file cannot be read or written, and is unchanged.
+    pub fn rotate_data_key(&self) -> Result<(), KeyStoreError> {
+        let lock = self.lock.lock();
+        let Some(mut stored) = self.read(lock.as_ref())? else {
+            return Ok(());
+        };
+        stored.data_key = DataKey::random();
+        self.write(&stored, lock.as_ref())
+    }
+
+    /// Writes a copy of the file, locked with the same key, to `directory`. Does nothing if there is no file.
+    ///
+    /// # Errors
+    /// The file cannot be read, or the copy cannot be written.
+    pub fn copy_to(&self, directory: &Path) -> Result<(), KeyStoreError> {
+        let lock = self.lock.lock();
+        match self.read(lock.as_ref())? {
+            Some(stored) => Self::new(directory).write(&stored, lock.as_ref()),
+            None => Ok(()),
+        }
+    }
+
     fn read(&self, key: Option<&UnlockKey>) -> Result<Option<Stored>, KeyStoreError> {
         let path = self.path();
         let failed = |source| KeyStoreError::Io {

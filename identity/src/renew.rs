@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::cert::Renewal;
+use crate::identity::trust::{self, Distrust};
 use crate::identity::{Identity, check};
 use crate::join::{JoinError, renew_certificate};
 use crate::keystore::KeyStore;
@@ -124,6 +125,9 @@ pub enum RenewError {
     /// Its issuer knows less than that of the present one.
     #[error("manager {0} is of an earlier epoch of the cluster")]
     Outdated(String),
+    /// Its issuer is in an epoch that this node does not follow.
+    #[error(transparent)]
+    Distrusted(#[from] Distrust),
 }
 
 /// Renews now: asks one manager after the other, saves the certificate and takes it into use.
@@ -145,8 +149,16 @@ pub async fn renew(
             }
         };
         identity.check_successor(&material)?;
-        if check(&material)?.identity.as_of < identity.peer().as_of {
+        let (present, issued) = (identity.peer().as_of, check(&material)?.identity.as_of);
+        if issued < present {
             refused = RenewError::Outdated(addr.clone());
+            continue;
+        }
+        // The certificate decides this node's role and root.
+        if trust::may_be_later_epoch(present, issued)
+            && let Err(distrust) = trust::verify(identity, addr).await
+        {
+            refused = distrust.into();
             continue;
         }
         store.renew(material.clone())?;

@@ -1,22 +1,40 @@
 //! Makes the state of a cluster from what its agents hold, when no manager and no backup is left. Pure.
 //!
-//! An agent has its own tasks whole, and the tables of their networks. A service is made from its newest task. Where
-//! agents disagree, the one with the newest assignments is right.
+//! An agent has its own tasks whole, and the tables of their networks. No agent is trusted more than another: what it
+//! brings passes the API's validation, and where agents disagree, the version that most of them bring is used. Revisions,
+//! which an agent could forge, only break ties. Privileged services and disagreements are reported by node.
+
+mod vote;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use swarm_identity::RootDigest;
+use swarm_identity::identity::trust::may_be_later_epoch;
 use swarm_proto::names::{is_attachment, task_short_name};
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
-    Cluster, GlobalMode, HeldNetwork, Holdings, Node, NodeRole, Object, ObjectKind, PublishMode,
-    Service, ServiceSpec, Task, TaskState, VirtualIp, service_mode,
+    Cluster, EndpointEntry, FileSpec, GlobalMode, HeldNetwork, Holdings, Network, Node, NodeRole,
+    Object, ObjectKind, PublishMode, Service, ServiceSpec, Task, TaskState, VirtualIp,
+    service_mode,
 };
 use swarm_store::{State, files_of};
 
+use self::vote::{Variant, dispute, tally};
 use crate::ca::new_tokens;
+use crate::control::validate;
 use crate::orchestrator::view::is_wanted;
+use crate::scheduler::constraint::same;
+
+fn over_node(task: &swarm_proto::v1::TaskSpec) -> Option<&'static str> {
+    if task.host.as_ref().is_some_and(|host| host.privileged) {
+        return Some("privileged");
+    }
+    let mut mounts = task.container.iter().flat_map(|c| &c.mounts);
+    mounts
+        .any(|m| m.r#type() == swarm_proto::v1::MountType::Bind)
+        .then_some("a bind mount")
+}
 
 /// Why nothing else is done meanwhile.
 pub const GATHERING: &str = "the swarm is being recovered from its agents: run `swarm recover --finish` on its manager when all nodes have accepted it";
@@ -30,60 +48,273 @@ pub struct Adoption {
     pub lost: BTreeSet<String>,
     /// Names of workers that are in the tables, and have handed nothing over.
     pub missing: BTreeSet<String>,
+    /// Services with access to their host, and the nodes that brought them: a line each.
+    pub privileged: BTreeSet<String>,
+    /// What nodes disagree on, and whose version is used: a line each.
+    pub disagreements: BTreeSet<String>,
+    /// The labels that each node claims: a line each.
+    pub labels: BTreeSet<String>,
 }
 
-/// The newest table of each network.
+/// What root does not want adopted.
+#[derive(Debug, Default)]
+pub struct Exclusions {
+    /// Names or IDs of services.
+    pub services: Vec<String>,
+    /// Hostnames or IDs of nodes.
+    pub nodes: Vec<String>,
+}
+
+/// One node's holdings.
+struct Source<'a> {
+    /// What reports call it: its hostname, with its ID if that is ambiguous.
+    name: String,
+    /// As the new manager admitted it.
+    admitted: &'a Node,
+    /// As it describes itself.
+    claimed: &'a Node,
+    held: &'a Holdings,
+}
+
+/// The chosen table of each network.
 type Tables<'a> = BTreeMap<&'a str, &'a HeldNetwork>;
 
 /// `gathering` is the state of the new manager, with its cluster object and a node for each of the `holdings`.
-#[must_use]
-pub fn adopt(gathering: &State, mut holdings: Vec<Holdings>) -> Adoption {
+///
+/// # Errors
+/// An exclusion matches nothing.
+pub fn adopt(
+    gathering: &State,
+    mut holdings: Vec<Holdings>,
+    excluded: &Exclusions,
+) -> Result<Adoption, String> {
     holdings.sort_by_key(|held| Reverse(held.revision));
-    let mut tables = Tables::new();
-    for table in holdings.iter().flat_map(|held| &held.networks) {
-        if let Some(network) = &table.network {
-            tables.entry(&network.id).or_insert(table);
+    let mut sources: Vec<Source<'_>> = (holdings.iter())
+        .filter_map(|held| Source::new(gathering, held))
+        .collect();
+    for name in &excluded.services {
+        let mut tasks = holdings.iter().flat_map(|held| &held.tasks);
+        if !tasks.any(|task| is_of_service(task, name)) {
+            return Err(format!("no node has brought a service {name:?}"));
         }
     }
-    let newest = holdings.first().map_or(0, |held| held.revision);
+    let mut ignored = BTreeSet::new();
+    for name in &excluded.nodes {
+        let is_named = |node: &Node| node.id == *name || node.hostname() == name;
+        let matched: Vec<_> = sources
+            .extract_if(.., |source| is_named(source.admitted))
+            .collect();
+        if matched.is_empty() {
+            return Err(format!("no node {name:?} has handed anything over"));
+        }
+        ignored.extend(
+            matched
+                .into_iter()
+                .map(|source| source.admitted.id.as_str()),
+        );
+    }
+
+    let newest = sources.first().map_or(0, |source| source.held.revision);
     let mut made = Adoption {
         state: State::default().at_index(newest.max(gathering.index())),
         ..Adoption::default()
     };
-    made.cluster(gathering, &holdings);
-    made.nodes(gathering, &holdings, &tables);
-    for network in tables
-        .values()
-        .filter_map(|table| table.network.as_ref())
-        .filter(|network| !network.removing)
+    if let [first, second, ..] = &sources[..]
+        && may_be_later_epoch(second.held.revision, first.held.revision)
     {
-        made.take(network.name(), Kind::Network(network.clone()));
+        made.disagreements.insert(format!(
+            "{} claims a far newer revision than any other node, and wins ties",
+            first.name
+        ));
     }
-    made.files(&holdings);
-    made.services(&holdings, &tables);
-    made.note_absent(&holdings, &tables);
-    made
+    let networks = made.choose_networks(&sources);
+    let tables: Tables<'_> = (networks.iter())
+        .map(|variant| (variant.items[0].0.id.as_str(), variant.items[0].1))
+        .collect();
+    made.cluster(gathering, &sources);
+    made.nodes(gathering, &sources, &tables);
+    for variant in &networks {
+        let network = variant.items[0].0;
+        if !network.removing {
+            made.take(
+                network.name(),
+                &variant.holders(),
+                Kind::Network(network.clone()),
+            );
+        }
+    }
+    made.files(&sources, ObjectKind::Secret);
+    made.files(&sources, ObjectKind::Config);
+    made.services(&sources, &tables, &excluded.services);
+    made.note_absent(&sources, &tables, ignored);
+    Ok(made)
+}
+
+impl<'a> Source<'a> {
+    fn new(gathering: &'a State, held: &'a Holdings) -> Option<Self> {
+        let claimed = held.info.as_ref()?.node.as_ref()?;
+        let admitted: &Node = gathering.node(&claimed.id)?;
+        let hostname = admitted.hostname();
+        let namesakes = gathering
+            .nodes()
+            .filter(|node| same(node.hostname(), hostname));
+        Some(Self {
+            name: match namesakes.count() {
+                1 => hostname.to_owned(),
+                _ => format!("{hostname} ({})", admitted.id),
+            },
+            admitted,
+            claimed,
+            held,
+        })
+    }
+
+    fn rows(&self) -> impl Iterator<Item = &'a EndpointEntry> + use<'a> {
+        self.held.networks.iter().flat_map(|table| &table.endpoints)
+    }
+
+    /// ID and spec of its secrets or configs, each with the whole object.
+    fn files(&self, kind: ObjectKind) -> Vec<(&'a str, Option<&'a FileSpec>, Kind)> {
+        match kind {
+            ObjectKind::Secret => (self.held.secrets.iter())
+                .map(|file| {
+                    (
+                        file.id.as_str(),
+                        file.spec.as_ref(),
+                        Kind::Secret(file.clone()),
+                    )
+                })
+                .collect(),
+            _ => (self.held.configs.iter())
+                .map(|file| {
+                    (
+                        file.id.as_str(),
+                        file.spec.as_ref(),
+                        Kind::Config(file.clone()),
+                    )
+                })
+                .collect(),
+        }
+    }
+}
+
+fn is_of_service(task: &Task, name: &str) -> bool {
+    let annotations = task.service_annotations.as_ref();
+    !is_attachment(task)
+        && (task.service_id == name || annotations.is_some_and(|named| named.name == name))
+}
+
+/// The spec of the service that `task` was made from, as far as a task tells it.
+fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        annotations: task.service_annotations.as_deref().cloned(),
+        task: task.spec.clone(),
+        endpoint: task
+            .endpoint
+            .as_ref()
+            .and_then(|endpoint| endpoint.spec.clone()),
+        ..ServiceSpec::default()
+    };
+    match task.slot {
+        0 => {
+            spec.mode.get_or_insert_default().mode = Some(service_mode::Mode::Global(GlobalMode {}))
+        }
+        _ => spec.replicate(replicas, None),
+    }
+    spec
+}
+
+fn image_of(task: &Task) -> &str {
+    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    container.map_or("", |container| &container.image)
 }
 
 impl Adoption {
-    /// Returns whether the object is in the state now.
-    fn take(&mut self, name: &str, object: Kind) -> bool {
+    /// Returns whether the object, which `holders` have brought, is in the state now.
+    fn take(&mut self, name: &str, holders: &str, object: Kind) -> bool {
         let object = Object {
             object: Some(object),
         };
         let kind = object.kind().word();
-        self.state
-            .adopt(object, name)
-            .map_err(|why| self.lost.insert(format!("{kind} {name}: {why}")))
-            .is_ok()
+        let Err(why) = self.state.adopt(object, name) else {
+            return true;
+        };
+        self.disagreements.insert(format!(
+            "{kind} {name} from {holders} is not adopted: {why}"
+        ));
+        false
     }
 
-    fn cluster(&mut self, gathering: &State, holdings: &[Holdings]) {
+    /// Returns whether the object has passed validation; it is lost otherwise.
+    fn is_valid<T>(
+        &mut self,
+        subject: &str,
+        holders: &str,
+        checked: Result<T, validate::Invalid>,
+    ) -> bool {
+        if let Err(why) = &checked {
+            self.lost
+                .insert(format!("{subject} from {holders} is invalid: {why}"));
+        }
+        checked.is_ok()
+    }
+
+    /// The chosen variant of each network, with its newest table first. Those that more nodes bring come first.
+    fn choose_networks<'a>(
+        &mut self,
+        sources: &'a [Source<'a>],
+    ) -> Vec<Variant<'a, (&'a Network, &'a HeldNetwork)>> {
+        let mut claims: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for source in sources {
+            for table in &source.held.networks {
+                if let Some(network) = &table.network {
+                    let claim = (source.name.as_str(), (network, table));
+                    claims.entry(&network.id).or_default().push(claim);
+                }
+            }
+        }
+        let mut chosen = Vec::new();
+        for claims in claims.into_values() {
+            let mut variants = tally(claims, |(a, _), (b, _)| {
+                (&a.spec, &a.subnets, a.removing) == (&b.spec, &b.subnets, b.removing)
+            });
+            variants.retain(|variant| {
+                let network = variant.items[0].0;
+                let checked = validate::network_spec(&network.spec.clone().unwrap_or_default());
+                self.is_valid(
+                    &format!("network {}", network.name()),
+                    &variant.holders(),
+                    checked,
+                )
+            });
+            if let Some(first) = variants.first() {
+                let subject = format!("network {}", first.items[0].0.name());
+                self.disagreements
+                    .extend(dispute(&subject, &variants, |_| "the version".to_owned()));
+            }
+            chosen.extend(variants.into_iter().next());
+        }
+        chosen.sort_by_key(|variant| Reverse(variant.nodes.len()));
+        chosen
+    }
+
+    fn cluster(&mut self, gathering: &State, sources: &[Source<'_>]) {
         let Some(mut cluster) = gathering.cluster().map(|cluster| Cluster::clone(cluster)) else {
             return;
         };
-        if let Some(info) = holdings.iter().find_map(|held| held.info.as_ref()) {
-            cluster.data_path_port = info.data_path_port;
+        let ports = (sources.iter())
+            .filter_map(|source| {
+                Some((
+                    source.name.as_str(),
+                    source.held.info.as_ref()?.data_path_port,
+                ))
+            })
+            .filter(|(_, port)| u16::try_from(*port).is_ok());
+        let ports = tally(ports, PartialEq::eq);
+        self.disagreements
+            .extend(dispute("data path port", &ports, ToString::to_string));
+        if let Some(chosen) = ports.first() {
+            cluster.data_path_port = chosen.items[0];
         }
         // The token has let its holders bring services.
         if let Some(root) = &mut cluster.root_ca {
@@ -91,17 +322,65 @@ impl Adoption {
                 .ok()
                 .map(|digest| new_tokens(&digest));
         }
-        self.take("", Kind::Cluster(cluster));
+        self.take("", "this manager", Kind::Cluster(cluster));
     }
 
-    fn nodes(&mut self, gathering: &State, holdings: &[Holdings], tables: &Tables<'_>) {
-        for mut node in holdings
-            .iter()
-            .filter_map(|held| held.info.as_ref()?.node.clone())
-        {
-            let Some(admitted) = gathering.node(&node.id) else {
-                continue;
+    fn nodes(&mut self, gathering: &State, sources: &[Source<'_>], tables: &Tables<'_>) {
+        // What the other nodes' tables call each node.
+        let mut called: BTreeMap<&str, BTreeSet<(&str, &str)>> = BTreeMap::new();
+        for source in sources {
+            for row in source
+                .rows()
+                .filter(|row| row.node_id != source.admitted.id)
+            {
+                if let Some(peer) = &row.peer {
+                    let claim = (source.name.as_str(), peer.hostname.as_str());
+                    called.entry(&row.node_id).or_default().insert(claim);
+                }
+            }
+        }
+        for source in sources {
+            let mut node = source.claimed.clone();
+            // Its own word comes last, and loses a tie.
+            let own =
+                [source.claimed, source.admitted].map(|own| (source.name.as_str(), own.hostname()));
+            let others = called
+                .remove(source.admitted.id.as_str())
+                .unwrap_or_default();
+            let hostnames = tally(others.into_iter().chain(own), PartialEq::eq);
+            let subject = format!("hostname of node {}", node.id);
+            self.disagreements
+                .extend(dispute(&subject, &hostnames, ToString::to_string));
+            let hostname = hostnames[0].items[0];
+            hostname.clone_into(&mut node.description.get_or_insert_default().hostname);
+            let manager = gathering
+                .nodes()
+                .filter(|known| known.manager_status.is_some());
+            let namesake = (self.state.nodes().chain(manager))
+                .find(|other| other.id != node.id && same(other.hostname(), hostname));
+            if let Some(other) = namesake {
+                self.disagreements.insert(format!(
+                    "nodes {} and {} both have the hostname {hostname}",
+                    other.id, node.id
+                ));
+            }
+
+            let mut spec = node.spec.take().unwrap_or_default();
+            spec.excused_until = None;
+            let checked = validate::node_spec(&spec);
+            node.spec = match self.is_valid("the node spec", &source.name, checked) {
+                true => Some(spec),
+                false => source.admitted.spec.clone(),
             };
+            let annotations = node.spec.iter().flat_map(|spec| &spec.annotations);
+            let labels: Vec<String> = annotations
+                .flat_map(|annotations| &annotations.labels)
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect();
+            if !labels.is_empty() {
+                self.labels
+                    .insert(format!("{} claims {}", source.name, labels.join(", ")));
+            }
             // A place that the newest table does not have may be another's by now.
             node.ingress.take_if(|place| {
                 let mut rows = tables
@@ -111,87 +390,105 @@ impl Adoption {
                 !rows.any(|row| row.task_id == node.id && place.addresses.contains(&row.addr))
             });
             node.status = None;
-            let name = node.hostname().to_owned();
             self.take(
-                &name,
+                hostname,
+                &source.name,
                 Kind::Node(Node {
                     role: NodeRole::Worker.into(),
                     role_since: 0,
-                    manager_status: admitted.manager_status.clone(),
+                    manager_status: source.admitted.manager_status.clone(),
                     ..node
                 }),
             );
         }
     }
 
-    fn files(&mut self, holdings: &[Holdings]) {
-        for held in holdings {
-            let secrets = held.secrets.iter().map(|file| {
-                (
-                    ObjectKind::Secret,
-                    &file.id,
-                    file.name(),
-                    Kind::Secret(file.clone()),
-                )
-            });
-            let configs = held.configs.iter().map(|file| {
-                (
-                    ObjectKind::Config,
-                    &file.id,
-                    file.name(),
-                    Kind::Config(file.clone()),
-                )
-            });
-            for (kind, id, name, file) in secrets.chain(configs) {
-                if self.state.file(kind, id).is_none() {
-                    self.take(name, file);
+    fn files(&mut self, sources: &[Source<'_>], kind: ObjectKind) {
+        let mut claims: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+        for source in sources {
+            for (id, spec, file) in source.files(kind) {
+                let spec = spec.cloned().unwrap_or_default();
+                let name = spec.annotations.clone().unwrap_or_default().name;
+                let subject = format!("{} {name}", kind.word());
+                if self.is_valid(&subject, &source.name, validate::file(kind, &spec)) {
+                    let claim = (source.name.as_str(), (name, spec.data, file));
+                    claims.entry(id).or_default().push(claim);
                 }
             }
         }
+        let mut files: Vec<_> = (claims.into_values())
+            .map(|claims| tally(claims, |a, b| (&a.0, &a.1) == (&b.0, &b.1)))
+            .collect();
+        files.sort_by_key(|variants| Reverse(variants[0].nodes.len()));
+        for variants in files {
+            let (name, _, file) = &variants[0].items[0];
+            let subject = format!("{} {name}", kind.word());
+            self.disagreements
+                .extend(dispute(&subject, &variants, |_| "the data".to_owned()));
+            self.take(name, &variants[0].holders(), file.clone());
+        }
     }
 
-    fn services(&mut self, holdings: &[Holdings], tables: &Tables<'_>) {
+    fn services(&mut self, sources: &[Source<'_>], tables: &Tables<'_>, excluded: &[String]) {
         let rows = tables
             .values()
             .flat_map(|table| &table.endpoints)
             .filter(|row| !row.draining);
         let rows: BTreeMap<&str, _> = rows.map(|row| (row.task_id.as_str(), row)).collect();
-        // A node that was cut off still has tasks that the others know to be replaced.
-        let is_current = |task: &&Task| {
-            is_wanted(task) && (task.networks.is_empty() || rows.contains_key(task.id.as_str()))
-        };
-        let mut families: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
-        for task in holdings
-            .iter()
-            .flat_map(|held| &held.tasks)
-            .filter(is_current)
-        {
-            families.entry(&task.service_id).or_default().push(task);
+        let mut families: BTreeMap<&str, Vec<(&str, &Task)>> = BTreeMap::new();
+        for source in sources {
+            let own_rows = source.rows().filter(|row| !row.draining);
+            let own_rows: BTreeSet<&str> = own_rows.map(|row| row.task_id.as_str()).collect();
+            for task in source.held.tasks.iter().filter(|task| is_wanted(task)) {
+                if excluded.iter().any(|name| is_of_service(task, name)) {
+                    continue;
+                }
+                // A node that was cut off still has tasks that the others know to be replaced.
+                if task.networks.is_empty() || rows.contains_key(task.id.as_str()) {
+                    self.check_files(source, task);
+                    let claim = (source.name.as_str(), task);
+                    families.entry(&task.service_id).or_default().push(claim);
+                } else if own_rows.contains(task.id.as_str()) {
+                    self.disagreements.insert(format!(
+                        "task {} from {} is not adopted: another node's table does not have it",
+                        task_short_name(task),
+                        source.name
+                    ));
+                }
+            }
         }
-        let mut families: Vec<Vec<&Task>> = families.into_values().collect();
-        for tasks in &mut families {
-            tasks.sort_by_key(|task| {
-                Reverse((
-                    task.spec_version.map(|version| version.index),
-                    task.version(),
-                ))
-            });
-        }
-        families.sort_by_key(|tasks| Reverse(tasks[0].version()));
-        for tasks in families {
+        let mut families: Vec<_> = (families.into_values())
+            .map(|tasks| self.choose_spec(tasks))
+            .filter(|variants| !variants.is_empty())
+            .collect();
+        families.sort_by_key(|variants| {
+            Reverse((variants[0].nodes.len(), variants[0].items[0].1.version()))
+        });
+        for variants in families {
+            let chosen = variants[0].items[0].1;
+            let tasks = || variants.iter().flat_map(|variant| &variant.items);
             let elsewhere = rows
                 .values()
-                .filter(|row| row.service_id == tasks[0].service_id)
+                .filter(|row| row.service_id == chosen.service_id)
                 .map(|row| row.slot);
-            let slots: BTreeSet<u64> = tasks
-                .iter()
-                .map(|task| task.slot)
+            let slots: BTreeSet<u64> = tasks()
+                .map(|(_, task)| task.slot)
                 .chain(elsewhere)
                 .collect();
-            if !is_attachment(tasks[0]) && !self.service(tasks[0], slots.len() as u64, tables) {
+            let holders = variants[0].holders();
+            if !is_attachment(chosen) && !self.service(chosen, &holders, slots.len() as u64, tables)
+            {
                 continue;
             }
-            for mut task in tasks.into_iter().cloned() {
+            for &(holder, task) in tasks() {
+                let mut task = task.clone();
+                if self.state.task(&task.id).is_some() {
+                    self.disagreements.insert(format!(
+                        "task {} from {holder} is not adopted: another task has its ID",
+                        task_short_name(&task)
+                    ));
+                    continue;
+                }
                 let status = task.status.get_or_insert_default();
                 // An agent keeps no status of persons' containers.
                 if task.service_id.is_empty()
@@ -203,20 +500,107 @@ impl Adoption {
                 task.running_since = status
                     .timestamp
                     .filter(|_| status.state() == TaskState::Running);
-                self.take(&task_short_name(&task), Kind::Task(task));
+                self.take(&task_short_name(&task), holder, Kind::Task(task));
             }
         }
     }
 
-    /// Returns whether the service of this task is in the state now.
-    fn service(&mut self, newest: &Task, replicas: u64, tables: &Tables<'_>) -> bool {
-        let mut endpoint = newest.endpoint.clone().unwrap_or_default();
-        let mut spec = ServiceSpec {
-            annotations: newest.service_annotations.as_deref().cloned(),
-            task: newest.spec.clone(),
-            endpoint: endpoint.spec.clone(),
-            ..ServiceSpec::default()
+    /// Reports a secret that a node would be sent for `task` although only other nodes have brought it.
+    fn check_files(&mut self, source: &Source<'_>, task: &Task) {
+        let containers = task.spec.iter().flat_map(|spec| &spec.container);
+        for file in containers.flat_map(|container| &container.secrets) {
+            let is_brought = source.held.secrets.iter().any(|own| own.id == file.id);
+            if let Some(secret) = self.state.secret(&file.id).filter(|_| !is_brought) {
+                self.disagreements.insert(format!(
+                    "task {} from {} uses secret {}, which only other nodes have",
+                    task_short_name(task),
+                    source.name,
+                    secret.name()
+                ));
+            }
+        }
+    }
+
+    /// Groups the tasks of one service by spec, the chosen one first. Invalid specs are left out with their tasks.
+    fn choose_spec<'a>(
+        &mut self,
+        mut tasks: Vec<(&'a str, &'a Task)>,
+    ) -> Vec<Variant<'a, (&'a str, &'a Task)>> {
+        tasks.sort_by_key(|(_, task)| {
+            Reverse((
+                task.spec_version.map(|version| version.index),
+                task.version(),
+            ))
+        });
+        if tasks
+            .first()
+            .is_some_and(|(_, task)| task.service_id.is_empty())
+        {
+            // Attachments of standalone containers have no service, and run nothing.
+            tasks.retain(|(_, task)| is_attachment(task));
+            return tally(tasks.into_iter().map(|claim| (claim.0, claim)), |_, _| true);
+        }
+        let mut variants = tally(tasks.into_iter().map(|claim| (claim.0, claim)), |a, b| {
+            service_spec(a.1, 1) == service_spec(b.1, 1)
+        });
+        variants.retain(|variant| {
+            let spec = service_spec(variant.items[0].1, 1);
+            let subject = format!("service {}", spec.name());
+            self.is_valid(&subject, &variant.holders(), validate::service_spec(&spec))
+        });
+        for variant in &variants {
+            self.note_privileges(variant.items[0].1, &variant.holders());
+        }
+        if let Some(first) = variants.first() {
+            let subject = format!("service {}", service_spec(first.items[0].1, 1).name());
+            let describe =
+                |(_, task): &(&str, &Task)| format!("the spec with image {}", image_of(task));
+            self.disagreements
+                .extend(dispute(&subject, &variants, describe));
+        }
+        variants
+    }
+
+    /// Reports the service of `task` if only an admin could have created it.
+    fn note_privileges(&mut self, task: &Task, holders: &str) {
+        let Some(spec) = task.spec.as_deref() else {
+            return;
         };
+        let is_macvlan = |id: &str| {
+            let network = self
+                .state
+                .network(id)
+                .and_then(|network| network.spec.as_ref());
+            network.is_some_and(|network| network.driver == "macvlan")
+        };
+        let lan = spec
+            .networks
+            .iter()
+            .any(|network| is_macvlan(&network.target));
+        if let Some(privilege) = over_node(spec).or(lan.then_some("a macvlan network")) {
+            self.privileged.insert(format!(
+                "{} service {} from {holders}, image {}: {privilege}",
+                if task.slot == 0 {
+                    "global"
+                } else {
+                    "replicated"
+                },
+                service_spec(task, 1).name(),
+                image_of(task)
+            ));
+        }
+    }
+
+    /// Returns whether the service of this task is in the state now.
+    fn service(
+        &mut self,
+        newest: &Task,
+        holders: &str,
+        replicas: u64,
+        tables: &Tables<'_>,
+    ) -> bool {
+        let mut endpoint = newest.endpoint.clone().unwrap_or_default();
+        let spec = service_spec(newest, replicas);
         let name = spec.name().to_owned();
         if newest.run > 0 {
             self.lost.insert(format!(
@@ -224,12 +608,12 @@ impl Adoption {
             ));
             return false;
         }
-        match newest.slot {
-            0 => {
-                spec.mode.get_or_insert_default().mode =
-                    Some(service_mode::Mode::Global(GlobalMode {}))
-            }
-            _ => spec.replicate(replicas, None),
+        if !self.is_valid(
+            &format!("service {name}"),
+            holders,
+            validate::service_spec(&spec),
+        ) {
+            return false;
         }
         endpoint.virtual_ips.clear();
         for (id, table) in newest
@@ -291,16 +675,21 @@ impl Adoption {
             revised_at: newest.meta.and_then(|meta| meta.created_at),
             ..Service::default()
         };
-        self.take(&name, Kind::Service(service))
+        self.take(&name, holders, Kind::Service(service))
     }
 
     /// What the tables name, and no agent has brought.
-    fn note_absent(&mut self, holdings: &[Holdings], tables: &Tables<'_>) {
-        let managers = holdings
+    fn note_absent<'a>(
+        &mut self,
+        sources: &[Source<'a>],
+        tables: &Tables<'_>,
+        mut not_awaited: BTreeSet<&'a str>,
+    ) {
+        let managers = sources
             .iter()
-            .flat_map(|held| &held.info)
+            .flat_map(|source| &source.held.info)
             .flat_map(|info| &info.managers);
-        let managers: BTreeSet<&String> = managers.map(|manager| &manager.node_id).collect();
+        not_awaited.extend(managers.map(|manager| manager.node_id.as_str()));
         for table in tables.values() {
             for row in table
                 .services
@@ -316,7 +705,7 @@ impl Adoption {
                 .filter(|row| !row.draining && self.state.node(&row.node_id).is_none())
             {
                 let host = row.peer.as_ref().map_or(&row.vtep, |peer| &peer.hostname);
-                if !managers.contains(&row.node_id) {
+                if !not_awaited.contains(row.node_id.as_str()) {
                     self.missing.insert(host.clone());
                 }
                 if let Some(service) = self.state.service(&row.service_id) {
@@ -330,3 +719,6 @@ impl Adoption {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

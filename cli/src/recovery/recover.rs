@@ -2,6 +2,7 @@
 
 use swarm_proto::v1::{
     AcceptRequest, AdoptRequest, Adopted, NodeAddresses, Nothing, RecoverRequest, Replica,
+    RestoreRequest,
 };
 
 use super::{Addresses, counted};
@@ -9,9 +10,11 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 use crate::output::list::table;
+use crate::terminal::ask_secret;
 
 const ALONE: &str = "WARNING! This manager will go on alone, and the others become workers. If they still have a quorum somewhere, what they decide is lost.
 A manager that is only locked is not reached either: it needs `swarm unlock`.";
+const GO_BACK: &str = "WARNING! This node becomes the only manager of the state in the kept log. Nodes that follow it lose every change made since.";
 const NOT_ON_AGENTS: &str = "No agent knows these, so set them again: the swarm's settings with autolock, people's certificates, update rules and ranges of replicas,
 and whatever had no task (idle services, jobs, unused networks, secrets and configs). Deploying the stacks again does most of it.
 A lost service starts on any node: if its volumes are still there, constrain it to their node.";
@@ -28,6 +31,15 @@ pub struct Recover {
     /// On that manager, when all nodes have accepted it: adopt what they have handed over
     #[arg(long, group = "way")]
     finish: bool,
+    /// Do not adopt this service (name or ID)
+    #[arg(long, value_name = "SERVICE", requires = "finish")]
+    exclude_service: Vec<String>,
+    /// Ignore everything that this node (hostname or ID) has handed over
+    #[arg(long, value_name = "NODE", requires = "finish")]
+    exclude_node: Vec<String>,
+    /// Go back to a log that this node kept when a later recovery expelled it; --dry-run alone lists them
+    #[arg(long, group = "way", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    from_log: Option<String>,
     /// Certificates have expired: renew this manager's, and for an hour those of the other members
     #[arg(long, group = "way")]
     certificates: bool,
@@ -76,11 +88,16 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             "This manager has a new certificate. Members that reach it within an hour get theirs by themselves.",
         );
     }
+    if let Some(name) = flags.from_log.clone() {
+        return go_back(name, flags, daemon).await;
+    }
     let dry_run = flags.dry_run || !flags.finish;
     match recovery
         .adopt(AdoptRequest {
             dry_run,
             force: flags.force,
+            exclude_services: flags.exclude_service.clone(),
+            exclude_nodes: flags.exclude_node.clone(),
         })
         .await
     {
@@ -110,7 +127,56 @@ fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
         .lost
         .iter()
         .try_for_each(|what| output::line(&format!("Lost: {what}")))?;
+    for (title, lines) in [
+        ("Labels", &found.labels),
+        ("Privileged", &found.privileged),
+        ("Disagreement", &found.disagreements),
+    ] {
+        for line in lines {
+            output::line(&format!("{title}: {line}"))?;
+        }
+    }
     output::line(NOT_ON_AGENTS)
+}
+
+/// Shows what the kept log `name` has, asks, and begins an epoch with it.
+async fn go_back(name: String, flags: Recover, daemon: &Daemon) -> Result {
+    let restore = async |request: RestoreRequest| {
+        let response = daemon.recovery().restore(tokio_stream::once(request)).await;
+        response.map(tonic::Response::into_inner)
+    };
+    let mut request = RestoreRequest {
+        kept_log: name,
+        addresses: Some(flags.addresses.into()),
+        dry_run: true,
+        ..RestoreRequest::default()
+    };
+    let found = match restore(request.clone()).await {
+        Err(status) if status.code() == tonic::Code::PermissionDenied => {
+            request.unlock_key = ask_secret("Unlock key of the kept log: ")?;
+            restore(request.clone()).await?
+        }
+        other => other?,
+    };
+    output::line(&format!(
+        "The kept log has {}, and the nodes {}.",
+        counted(&found.objects),
+        found.nodes.join(" ")
+    ))?;
+    if flags.dry_run {
+        return Ok(());
+    }
+    if !(flags.yes || flags.force || output::confirmed(GO_BACK)?) {
+        return Err("Nothing was changed; --yes goes on without the question.".into());
+    }
+    request.dry_run = false;
+    let done = restore(request).await?;
+    output::line("This node is the only manager, in a new epoch. On every other node, run:\n")?;
+    output::line(&format!(
+        "    swarm join --token {} {}\n",
+        done.token, done.addr
+    ))?;
+    done.warnings.iter().try_for_each(|line| output::line(line))
 }
 
 fn row(replica: &Replica) -> Vec<String> {
@@ -138,6 +204,19 @@ fn row(replica: &Replica) -> Vec<String> {
 async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
     let survey = daemon.recovery().survey(Nothing {}).await.map_err(|status| tonic::Status::new(status.code(),
 format!("{}\nIf no manager is left: `swarm restore FILE`, or `swarm recover --from-agents`.", status.message())))?.into_inner();
+    for name in &survey.kept_logs {
+        output::line(&format!("Kept log: {name}"))?;
+    }
+    if survey.replicas.is_empty() {
+        return match flags.dry_run {
+            true => Ok(()),
+            false => Err(format!(
+                "{} To go back to a kept log, run `swarm recover --from-log NAME`.",
+                survey.objection
+            )
+            .into()),
+        };
+    }
     let head = ["MANAGER", "ADDRESS", "TERM", "LAST ENTRY", "HAS"]
         .map(str::to_owned)
         .to_vec();

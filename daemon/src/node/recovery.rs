@@ -11,14 +11,14 @@ use sha2::{Digest as _, Sha256};
 use swarm_identity::{
     DataKey, Identity, JoinToken, PeerIdentity, Stored, UnlockKey, fetch_root, request_with,
 };
-use swarm_manager::adoption::{self, Adoption};
+use swarm_manager::adoption::{self, Adoption, Exclusions};
 use swarm_manager::ca::{InitParams, certify_self, first_node, initial_transaction};
 use swarm_manager::clock::system_clock;
 use swarm_proto::v1::survivor_client::SurvivorClient;
 use swarm_proto::v1::{
     self, AcceptRequest, AdoptRequest, Adopted, Cluster, Holdings, InitRequest,
-    IssueCertificateRequest, NodeAddresses, NodeRole, RecoverRequest, Recovered, Replica,
-    RestoreRequest,
+    IssueCertificateRequest, NodeAddresses, NodeRole, NodeState, RecoverRequest, Recovered,
+    Replica, RestoreRequest,
 };
 use swarm_raft::RaftNode;
 use swarm_store::{Consensus as _, State};
@@ -30,6 +30,9 @@ use crate::manager::{Beginning, ManagerContext};
 use crate::member::Membership;
 use crate::settings::Settings;
 use crate::survivor::{self, counts, objection};
+
+/// Most bytes of findings in one error message.
+const FINDINGS_SHOWN_MAX: usize = 2000;
 
 impl Node {
     /// The raft member of this node's manager, or why there is none.
@@ -57,7 +60,11 @@ impl Node {
             .clone())
     }
 
-    fn settings_at(&self, at: &NodeAddresses, remotes: Vec<String>) -> Result<Settings, Status> {
+    pub(super) fn settings_at(
+        &self,
+        at: &NodeAddresses,
+        remotes: Vec<String>,
+    ) -> Result<Settings, Status> {
         self.settings(
             &at.advertise_addr,
             &at.listen_addr,
@@ -68,7 +75,11 @@ impl Node {
     }
 
     /// A member's settings with new addresses, if any are given. Where it listened at its old address or port, it does at the new one.
-    async fn moved(&self, known: &Settings, mut at: NodeAddresses) -> Result<Settings, Status> {
+    pub(super) async fn moved(
+        &self,
+        known: &Settings,
+        mut at: NodeAddresses,
+    ) -> Result<Settings, Status> {
         if at.advertise_addr.is_empty() {
             return Ok(known.clone());
         }
@@ -100,7 +111,7 @@ impl Node {
         Ok(settings)
     }
 
-    fn first_params(&self, settings: &Settings) -> Result<InitParams, Status> {
+    pub(super) fn first_params(&self, settings: &Settings) -> Result<InitParams, Status> {
         init::params(
             &InitRequest::default(),
             &self.on.hostname,
@@ -233,13 +244,20 @@ impl Node {
         let settings = self.settings_at(&request.addresses.unwrap_or_default(), Vec::new())?;
         let params = self.first_params(&settings)?;
         // This machine takes the place of the one with its name, and has its labels and volumes.
-        let is_namesake = |node: &v1::Node| node.hostname() == self.on.hostname;
-        let mut founder = first_node(&params);
-        founder.spec = before
+        // Of several live nodes with that name it replaces only one, a manager if there is one.
+        let is_down = |node: &v1::Node| {
+            (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
+        };
+        let replaced = before
             .nodes()
-            .find(|node| is_namesake(node))
-            .and_then(|node| node.spec.clone())
-            .or(founder.spec);
+            .filter(|node| node.hostname() == self.on.hostname)
+            .min_by_key(|node| (node.role() != NodeRole::Manager, is_down(node)));
+        let is_namesake = |node: &v1::Node| {
+            node.hostname() == self.on.hostname
+                && (is_down(node) || replaced.is_some_and(|replaced| replaced.id == node.id))
+        };
+        let mut founder = first_node(&params);
+        founder.spec = replaced.and_then(|node| node.spec.clone()).or(founder.spec);
         let state = begin_epoch(&before, &founder, &params.advertise_addr, |node| {
             request.forget_nodes || is_namesake(node)
         })?;
@@ -267,7 +285,7 @@ impl Node {
             .map_err(failed)?;
         let (answer, stored) = (
             Recovered {
-                warnings: valid_again(cluster),
+                warnings: valid_again(cluster, "the backup"),
                 ..recovered(&before, &state)
             },
             Stored {
@@ -290,7 +308,7 @@ impl Node {
 
     /// What a node holds that has no manager left. One that gathers has decided nothing yet, and may give way to another.
     async fn holdings(&self, member: &Membership, is_gathering: bool) -> Result<Holdings, Status> {
-        if RaftNode::exists(&*self.on.disk, &self.raft_dir()) && !is_gathering {
+        if self.raft_dir.has_log() && !is_gathering {
             return Err(Status::failed_precondition(
                 "this node is a manager, and has the whole state: run `swarm recover`",
             ));
@@ -340,10 +358,11 @@ impl Node {
                 "a manager still answers at {alive}: run `swarm recover` there, or stop it"
             )));
         }
-        let (settings, context) = (
+        let (mut settings, context) = (
             self.moved(&member.place.settings, at).await?,
             member.context.clone(),
         );
+        settings.approved_epoch = 0;
         let params = InitParams {
             node_id: member.identity.node_id(),
             gathering: true,
@@ -364,7 +383,7 @@ impl Node {
             *held.0 = Some(
                 self.start(
                     identity,
-                    context.data_key.clone(),
+                    context.data_key(),
                     settings.clone(),
                     Some(beginning),
                 )
@@ -392,6 +411,7 @@ impl Node {
         let holdings = self.holdings(member, is_gathering).await?;
         let mut settings = member.known.clone();
         settings.remotes = vec![with_port(&request.remote)];
+        settings.approved_epoch = 0;
         let (net, remotes) = (&self.on.net, &settings.remotes);
         let root = first_answer(remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
         let asked = IssueCertificateRequest {
@@ -441,8 +461,13 @@ impl Node {
     pub(crate) async fn adopt(&self, request: AdoptRequest) -> Result<Adopted, Status> {
         let state = self.raft().await?.store().state();
         let context = self.context().await?;
-        let (_, mut answer) = adoption_of(&state, &context)?;
+        let excluded = &Exclusions {
+            services: request.exclude_services,
+            nodes: request.exclude_nodes,
+        };
+        let (_, mut answer) = adoption_of(&state, &context, excluded)?;
         if request.dry_run {
+            *self.reviewed.lock() = findings(&answer).collect();
             return Ok(answer);
         }
         if !request.force && (answer.nodes.is_empty() || !answer.missing.is_empty()) {
@@ -456,6 +481,7 @@ impl Node {
                  tasks are not adopted"
             )));
         }
+        self.require_review(&answer)?;
         let told = &mut answer;
         // Once more when the manager has stopped: a node may have come meanwhile.
         let source = |context: ManagerContext| async move {
@@ -465,13 +491,64 @@ impl Node {
                     .await
                     .map_err(failed)?,
                 &context,
+                excluded,
             )?;
+            self.require_review(told)?;
             Ok(state)
         };
         self.go_on_alone(NodeAddresses::default(), source).await?;
         context.handed_over().remove();
+        self.reviewed.lock().clear();
         Ok(answer)
     }
+
+    /// Fails, and shows the findings, unless root has already been shown all of them.
+    fn require_review(&self, adopted: &Adopted) -> Result<(), Status> {
+        let mut reviewed = self.reviewed.lock();
+        let unseen: Vec<String> = findings(adopted)
+            .filter(|finding| !reviewed.contains(finding))
+            .collect();
+        if unseen.is_empty() {
+            return Ok(());
+        }
+        // An error travels in HTTP/2 headers, which hold a few KiB.
+        let mut text =
+            "nothing was adopted: nodes brought privileged services or disagree".to_owned();
+        let mut shown = 0;
+        for finding in unseen
+            .iter()
+            .filter(|finding| finding.len() < FINDINGS_SHOWN_MAX)
+        {
+            if text.len() + finding.len() > FINDINGS_SHOWN_MAX {
+                break;
+            }
+            text = format!("{text}\n{finding}");
+            reviewed.insert(finding.clone());
+            shown += 1;
+        }
+        Err(Status::failed_precondition(format!(
+            "{text}\nThis is {shown} of {}; `swarm recover` lists all. Then repeat `swarm recover --finish`, with \
+             --exclude-service or --exclude-node for what you do not recognize",
+            unseen.len()
+        )))
+    }
+}
+
+/// What root must see before `--finish`.
+fn findings(adopted: &Adopted) -> impl Iterator<Item = String> {
+    let privileged = (adopted.privileged.iter()).map(|line| format!("Privileged: {line}"));
+    privileged.chain((adopted.disagreements.iter()).map(|line| format!("Disagreement: {line}")))
+}
+
+/// The epoch of the first of `remotes` that responds.
+pub(super) async fn epoch_at(member: &Membership, remotes: &[String]) -> Option<u64> {
+    for remote in remotes {
+        let replica = survivor::ask(&member.identity, remote.clone()).await;
+        if replica.error.is_empty() {
+            return Some(replica.epoch);
+        }
+    }
+    None
 }
 
 /// Whether the first of `remotes` is of a later epoch than the manager that this node has.
@@ -485,12 +562,11 @@ pub(super) async fn is_left_behind(member: &Membership, remotes: &[String]) -> b
     present.error.is_empty() && remote.epoch > present.epoch
 }
 
-/// The credentials of a backup, which may have been given up since.
-fn valid_again(cluster: &Cluster) -> Vec<String> {
-    let mut warnings = vec![
-        "The join tokens are those of the backup; `swarm join-token --rotate` makes new ones."
-            .to_owned(),
-    ];
+/// Warnings about the credentials in `source`, which may have been revoked since.
+pub(super) fn valid_again(cluster: &Cluster, source: &str) -> Vec<String> {
+    let mut warnings = vec![format!(
+        "The join tokens are those of {source}; `swarm join-token --rotate` makes new ones."
+    )];
     if cluster
         .root_ca
         .as_ref()
@@ -503,11 +579,10 @@ fn valid_again(cluster: &Cluster) -> Vec<String> {
         );
     }
     if !cluster.unlock_key.is_empty() {
-        warnings.push(
-            "This manager is locked with the key of the backup. Run `swarm unlock-key` before it \
+        warnings.push(format!(
+            "This manager is locked with the key of {source}. Run `swarm unlock-key` before it \
              is restarted, and keep that key."
-                .to_owned(),
-        );
+        ));
     }
     let people: Vec<&str> = cluster
         .client_certificates
@@ -516,14 +591,18 @@ fn valid_again(cluster: &Cluster) -> Vec<String> {
         .collect();
     if !people.is_empty() {
         warnings.push(format!(
-            "The certificates of {} are valid, also if they were revoked after the backup.",
+            "The certificates of {} are valid, also if they were revoked after {source}.",
             people.join(", ")
         ));
     }
     warnings
 }
 
-fn adoption_of(gathering: &State, context: &ManagerContext) -> Result<(State, Adopted), Status> {
+fn adoption_of(
+    gathering: &State,
+    context: &ManagerContext,
+    excluded: &Exclusions,
+) -> Result<(State, Adopted), Status> {
     if !gathering.is_gathering() {
         return Err(Status::failed_precondition(
             "this swarm is not being recovered from its agents",
@@ -533,10 +612,15 @@ fn adoption_of(gathering: &State, context: &ManagerContext) -> Result<(State, Ad
         state,
         lost,
         missing,
+        privileged,
+        disagreements,
+        labels,
     } = adoption::adopt(
         gathering,
         context.handed_over().all(gathering).map_err(failed)?,
-    );
+        excluded,
+    )
+    .map_err(Status::invalid_argument)?;
     let told = Adopted {
         objects: counts(&state),
         nodes: state
@@ -545,18 +629,21 @@ fn adoption_of(gathering: &State, context: &ManagerContext) -> Result<(State, Ad
             .collect(),
         missing: missing.into_iter().collect(),
         lost: lost.into_iter().collect(),
+        privileged: privileged.into_iter().collect(),
+        disagreements: disagreements.into_iter().collect(),
+        labels: labels.into_iter().collect(),
     };
     Ok((state, told))
 }
 
-fn cluster_of(state: &State) -> Result<&Cluster, Status> {
+pub(super) fn cluster_of(state: &State) -> Result<&Cluster, Status> {
     state
         .cluster()
         .map(|cluster| &**cluster)
         .ok_or_else(|| Status::failed_precondition("this manager has no state yet"))
 }
 
-fn begin_epoch(
+pub(super) fn begin_epoch(
     before: &State,
     founder: &v1::Node,
     addr: &str,
@@ -569,7 +656,7 @@ fn begin_epoch(
     State::decode(&state.encode()).map_err(failed)
 }
 
-fn recovered(before: &State, state: &State) -> Recovered {
+pub(super) fn recovered(before: &State, state: &State) -> Recovered {
     let others = || state.nodes().filter(|node| node.manager_status.is_none());
     let demoted = others().filter(|node| {
         before

@@ -86,6 +86,10 @@ impl Pool {
         }
     }
 
+    pub(crate) fn identity(&self) -> &Arc<Identity> {
+        &self.identity
+    }
+
     pub(crate) fn stall(&self) -> Duration {
         self.stall
     }

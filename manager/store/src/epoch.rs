@@ -118,7 +118,7 @@ impl State {
     pub fn adopt(&mut self, object: Object, name: &str) -> Result<(), String> {
         let object = stored(object).ok_or("it is of no known kind")?;
         if self.id_of(object.kind(), name).is_some() {
-            return Err("a newer one has its name".to_owned());
+            return Err("another one has its name".to_owned());
         }
         let mut next = self.clone();
         if let AnyObject::Task(task) = &object {

@@ -6,16 +6,30 @@ use swarm_proto::v1::NodeRole;
 
 use crate::State;
 
+/// No replica lags by this many entries: an index further ahead belongs to a later epoch.
+const LAG_MAX: u64 = 1 << 32;
+
 impl State {
     /// The role that the holder of a certificate has now; `None` if the node was removed from the cluster.
     ///
     /// `certified` is the certificate's role, `as_of` the index of the state from which it was issued.
     /// Whoever knows more decides: a replica that lags behind the certificate takes its word.
+    /// A certificate of a later epoch makes no new manager: a removed one can begin an epoch and certify itself.
     /// Node IDs are never used again, so a node that this state should know, and does not, was removed.
     #[must_use]
     pub fn standing(&self, node_id: &str, certified: NodeRole, as_of: u64) -> Option<NodeRole> {
-        if self.cluster().is_none() || as_of > self.index() {
+        if self.cluster().is_none() {
             return Some(certified);
+        }
+        if as_of > self.index() {
+            let is_manager =
+                (self.node(node_id)).is_some_and(|node| node.role() == NodeRole::Manager);
+            let is_credible = is_manager || as_of - self.index() < LAG_MAX;
+            return Some(if is_credible {
+                certified
+            } else {
+                NodeRole::Worker
+            });
         }
         let node = self.node(node_id)?;
         if node.role() == NodeRole::Manager && as_of >= node.role_since {
@@ -102,6 +116,18 @@ mod tests {
                 Some(MANAGER)
             );
             assert_eq!(after.standing("n1", MANAGER, worker.index()), Some(WORKER));
+        }
+    }
+
+    #[test]
+    fn a_certificate_of_a_later_epoch_makes_no_manager_of_a_former_one() {
+        let first = apply(&State::default(), create(cluster("c1")));
+        let manager = apply(&first, create(with_role(MANAGER)));
+        let epoch = 1_700_000_000 << 20;
+        assert_eq!(manager.standing("n1", MANAGER, epoch), Some(MANAGER));
+        let removed = apply(&manager, remove(ObjectKind::Node, "n1"));
+        for state in [change(&manager, WORKER), removed] {
+            assert_eq!(state.standing("n1", MANAGER, epoch), Some(WORKER));
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use swarm_identity::PeerIdentity;
+use swarm_identity::identity::trust;
 use swarm_proto::NodeId;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{
@@ -214,6 +215,15 @@ impl Group {
         }
     }
 
+    /// Whether the manager at `addr` is in this member's epoch. The leader of another epoch does not know this Raft ID
+    /// either, but does not speak for this group. A member with an empty log has no epoch, and nothing to lose.
+    async fn shares_epoch(&self, addr: &str) -> bool {
+        let server = trust::query(self.pool.identity(), addr).await;
+        server.is_ok_and(|server| {
+            server.replica.epoch == self.store.state().epoch() || self.members().is_empty()
+        })
+    }
+
     /// Asks the leader, or whoever knows it.
     pub(super) async fn enter_by(&self, remotes: &[String]) -> Result<(), NotIn> {
         let known = self.members().into_iter().map(|member| member.addr);
@@ -244,7 +254,13 @@ impl Group {
             match answer {
                 Ok(_) => return Ok(()),
                 Err(status) if status.metadata().contains_key(EXPELLED) => {
-                    return Err(NotIn::Expelled(status.message().to_owned()));
+                    let is_binding = tokio::select! {
+                        () = self.stop.cancelled() => return Ok(()),
+                        is_binding = self.shares_epoch(&addr) => is_binding,
+                    };
+                    if is_binding {
+                        return Err(NotIn::Expelled(status.message().to_owned()));
+                    }
                 }
                 Err(status) if hopeless(&status) => {
                     return Err(NotIn::Refused(status.message().to_owned()));

@@ -1,0 +1,272 @@
+//! The manager's directory (Raft log, snapshots, journal), and the only code that removes it.
+//!
+//! [`RaftDir::retire`] takes the reason. The directory is deleted only if a quorum or local root has decided so.
+//! Otherwise it moves to `kept-logs/NAME/raft`, next to a copy of the key file, and stays until root deletes it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use swarm_disk::Disk;
+use swarm_identity::{KeyStore, KeyStoreError};
+use swarm_raft::RaftNode;
+
+const RAFT: &str = "raft";
+const KEPT: &str = "kept-logs";
+
+/// Why a node stops using its Raft directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// Root ran `swarm leave`.
+    Left,
+    /// The `init`, `join` or `restore` that created it failed.
+    FailedStart,
+    /// It belongs to a `recover --from-agents` that was never finished.
+    AbandonedRecovery,
+    /// A quorum of the log's own epoch removed this member.
+    Demoted,
+    /// The cluster went on in a later epoch, which may lack changes that this log has.
+    LaterEpoch,
+    /// Root goes back to a kept log.
+    Replaced,
+    /// Nothing shows that it is obsolete: a file of the membership is missing, or the log cannot be read.
+    Unexplained,
+}
+
+impl Reason {
+    fn keeps_log(self) -> bool {
+        match self {
+            Self::Left | Self::FailedStart | Self::AbandonedRecovery | Self::Demoted => false,
+            Self::LaterEpoch | Self::Replaced | Self::Unexplained => true,
+        }
+    }
+}
+
+/// The Raft directory of a node, and the logs kept from earlier ones.
+#[derive(Clone)]
+pub(crate) struct RaftDir {
+    disk: Arc<dyn Disk>,
+    data_dir: PathBuf,
+    keys: KeyStore,
+}
+
+/// A log that was kept.
+pub(crate) struct KeptLog {
+    /// The former Raft directory.
+    pub(crate) dir: PathBuf,
+    /// The key file of that time, locked if the node's was.
+    pub(crate) keys: KeyStore,
+}
+
+impl RaftDir {
+    pub(crate) fn new(disk: Arc<dyn Disk>, data_dir: PathBuf, keys: KeyStore) -> Self {
+        Self {
+            disk,
+            data_dir,
+            keys,
+        }
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.data_dir.join(RAFT)
+    }
+
+    /// Whether it holds a member's log.
+    pub(crate) fn has_log(&self) -> bool {
+        RaftNode::exists(&*self.disk, &self.path())
+    }
+
+    /// Deletes or keeps the directory, as `reason` requires. The manager must not be running.
+    pub(crate) async fn retire(&self, reason: Reason) -> Result<()> {
+        if !(reason.keeps_log() && self.has_log()) {
+            return remove_dir(&*self.disk, &self.path());
+        }
+        let place = self.unused_place();
+        let keep = async {
+            self.disk.create_dir(&place)?;
+            // The key first: after a crash, the log is either in place or complete with its key.
+            self.keys.copy_to(&place)?;
+            self.move_dir(&self.path(), &place.join(RAFT)).await
+        };
+        keep.await
+            .with_context(|| format!("moving the Raft log to {}", place.display()))?;
+        tracing::warn!(
+            ?reason,
+            path = %place.display(),
+            "the Raft log is kept until you delete it; `swarm recover --from-log` goes back to it"
+        );
+        Ok(())
+    }
+
+    /// Names of the kept logs, oldest first.
+    pub(crate) fn kept_names(&self) -> Vec<String> {
+        let places = self.disk.list(&self.data_dir.join(KEPT));
+        let mut names: Vec<String> = (places.unwrap_or_default().iter())
+            .filter(|place| RaftNode::exists(&*self.disk, &place.join(RAFT)))
+            .filter_map(|place| Some(place.file_name()?.to_str()?.to_owned()))
+            .collect();
+        names.sort();
+        names
+    }
+
+    /// Looks up a kept log by one of [`RaftDir::kept_names`].
+    pub(crate) fn kept(&self, name: &str) -> Result<KeptLog> {
+        let names = self.kept_names();
+        if names.is_empty() {
+            bail!("this node has no kept log");
+        }
+        if !names.iter().any(|known| known == name) {
+            bail!(
+                "no kept log is named {name:?}; there is {}",
+                names.join(", ")
+            );
+        }
+        let place = self.data_dir.join(KEPT).join(name);
+        Ok(KeptLog {
+            dir: place.join(RAFT),
+            keys: KeyStore::new(place),
+        })
+    }
+
+    /// Makes a kept log the Raft directory, which must not exist. The node's key file must have the log's data key.
+    pub(crate) async fn reinstate(&self, kept: &KeptLog) -> Result<()> {
+        self.move_dir(&kept.dir, &self.path()).await?;
+        self.remove_stray_keys()
+    }
+
+    /// Deletes key copies without a log, which an interrupted move leaves. They would get around a later autolock.
+    pub(crate) fn remove_stray_keys(&self) -> Result<()> {
+        for place in self
+            .disk
+            .list(&self.data_dir.join(KEPT))
+            .unwrap_or_default()
+        {
+            let key_file = KeyStore::new(&place).path();
+            if self
+                .disk
+                .list(&place)
+                .is_ok_and(|files| files == [key_file])
+            {
+                remove_dir(&*self.disk, &place)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the node a new data key if the present one may open a kept log, and returns whether it did. A worker's key
+    /// file is never locked.
+    pub(crate) fn rotate_data_key(&self) -> Result<bool, KeyStoreError> {
+        if self.has_log() || self.kept_names().is_empty() {
+            return Ok(false);
+        }
+        self.keys.rotate_data_key().map(|()| true)
+    }
+
+    fn unused_place(&self) -> PathBuf {
+        let time = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
+        let mut place = self.data_dir.join(KEPT).join(&time);
+        let mut number = 1;
+        while self.disk.exists(&place) {
+            number += 1;
+            place.set_file_name(format!("{time}-{number}"));
+        }
+        place
+    }
+
+    async fn move_dir(&self, from: &Path, to: &Path) -> Result<()> {
+        self.disk.rename(from, to)?;
+        for parent in [to.parent(), from.parent()].into_iter().flatten() {
+            self.disk.sync_dir(parent).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Removes a directory tree; a missing one is not an error.
+fn remove_dir(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    match disk.remove_dir(dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("removing {}", dir.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::time::Duration;
+
+    use swarm_disk::SystemDisk;
+    use swarm_identity::{DataKey, Stored, UnlockKey};
+    use swarm_manager::ca::initial_transaction;
+    use swarm_proto::v1::InitRequest;
+
+    use super::*;
+
+    fn node(data_dir: &Path, lock: Option<UnlockKey>) -> RaftDir {
+        let params = crate::init::params(&InitRequest::default(), "h1", "h1:2377".into()).unwrap();
+        let founding = initial_transaction(&params, Duration::from_secs(1_700_000_000)).unwrap();
+        let keys = KeyStore::new(data_dir.join("certificates"));
+        keys.seal_with(lock).unwrap();
+        let stored = Stored {
+            material: founding.material,
+            data_key: DataKey::random(),
+        };
+        keys.save(&stored).unwrap();
+        RaftDir::new(SystemDisk::shared(), data_dir.to_owned(), keys)
+    }
+
+    fn write_log(raft: &RaftDir, content: &str) {
+        fs::create_dir_all(raft.path()).unwrap();
+        fs::write(raft.path().join("member"), content).unwrap();
+    }
+
+    #[tokio::test]
+    async fn kept_logs_survive_every_later_reason() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let raft = node(data_dir.path(), None);
+        for reason in [
+            Reason::LaterEpoch,
+            Reason::Demoted,
+            Reason::Unexplained,
+            Reason::FailedStart,
+            Reason::Replaced,
+            Reason::AbandonedRecovery,
+            Reason::Left,
+        ] {
+            write_log(&raft, &format!("{reason:?}"));
+            raft.retire(reason).await.unwrap();
+            raft.remove_stray_keys().unwrap();
+            assert!(!raft.path().exists());
+        }
+        let content = |name: &String| {
+            fs::read_to_string(raft.kept(name).unwrap().dir.join("member")).unwrap()
+        };
+        let kept: Vec<String> = raft.kept_names().iter().map(content).collect();
+        assert_eq!(kept, ["LaterEpoch", "Unexplained", "Replaced"]);
+        assert!(raft.kept("../raft").is_err());
+    }
+
+    #[tokio::test]
+    async fn only_the_unlock_key_opens_a_log_kept_under_autolock() {
+        let (data_dir, lock) = (tempfile::tempdir().unwrap(), UnlockKey::random());
+        let raft = node(data_dir.path(), Some(lock.clone()));
+        let data_key = |keys: &KeyStore| keys.load().unwrap().unwrap().data_key;
+        let original = data_key(&raft.keys);
+        write_log(&raft, "log");
+        raft.rotate_data_key().unwrap();
+        raft.retire(Reason::LaterEpoch).await.unwrap();
+        raft.rotate_data_key().unwrap();
+        assert_ne!(data_key(&raft.keys), original);
+
+        let kept = raft.kept(&raft.kept_names()[0]).unwrap();
+        assert!(matches!(kept.keys.load(), Err(KeyStoreError::Locked)));
+        kept.keys.unlock(lock).unwrap();
+        assert_eq!(data_key(&kept.keys), original);
+
+        raft.reinstate(&kept).await.unwrap();
+        assert!(raft.has_log() && !kept.keys.path().exists());
+    }
+}

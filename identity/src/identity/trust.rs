@@ -1,0 +1,385 @@
+//! Decides which servers this node believes.
+//!
+//! A manager's certificate does not prove that its holder is still a manager: a demoted or removed one keeps it, and
+//! has the root key as well. So the server of each new connection is checked against the managers that this node
+//! knows, and a later epoch is followed only if a current manager or local root vouches for it. [`judge`] and
+//! [`objects`] are pure; the rest queries managers. Starts no loops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, join_all, ready};
+use parking_lot::Mutex;
+use swarm_proto::NodeId;
+use swarm_proto::errors::with_causes;
+use swarm_proto::v1::survivor_client::SurvivorClient;
+use swarm_proto::v1::{ManagerPeer, Nothing, Replica, SessionInfo};
+use tokio::time::timeout;
+use tonic::Code;
+
+use super::{CALLS, Identity, connect_checked};
+use crate::ca::RootDigest;
+
+/// Timeout of a query. A manager without a quorum needs two seconds to find that out.
+const QUERY_MAX: Duration = Duration::from_secs(4);
+/// Timeout for the other managers to object to a later epoch. One that has a quorum responds at once, and a
+/// connection attempt waits for this.
+const OBJECTION_MAX: Duration = Duration::from_secs(3);
+/// Half the smallest distance between the end of a log and the first index of a later epoch.
+const EPOCH_GAP: u64 = 1 << 19;
+
+/// Whether log index `later` is far enough beyond `index` to belong to a later epoch. A long lag looks the same.
+#[must_use]
+pub fn may_be_later_epoch(index: u64, later: u64) -> bool {
+    later.saturating_sub(index) >= EPOCH_GAP
+}
+
+/// The cluster's epoch and managers, as far as this node knows them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Known {
+    /// 0 if the cluster was never recovered.
+    pub epoch: u64,
+    /// Empty if nothing is known yet.
+    pub managers: Vec<ManagerPeer>,
+}
+
+/// Reads [`Known`] from a running manager's Raft membership.
+type ReplicaSource = Box<dyn Fn() -> Known + Send + Sync>;
+
+/// What a node checks servers against. A node that knows no managers has just joined, and accepts any of its root.
+#[derive(Default)]
+pub struct Trust {
+    replica: Mutex<Option<ReplicaSource>>,
+    session: Mutex<Known>,
+    approved: Mutex<u64>,
+}
+
+impl Trust {
+    /// Sets the source that takes precedence over the agent's session while this node runs a manager.
+    pub fn set_replica(&self, source: Option<ReplicaSource>) {
+        *self.replica.lock() = source;
+    }
+
+    /// The managers that this node knows.
+    #[must_use]
+    pub fn known(&self) -> Known {
+        let replica = self.replica.lock().as_ref().map(|source| source());
+        replica
+            .filter(|known| !known.managers.is_empty())
+            .unwrap_or_else(|| self.session.lock().clone())
+    }
+
+    /// Records that local root or a current manager vouches for `epoch`. Earlier epochs are refused from then on.
+    pub fn approve(&self, epoch: u64) {
+        let mut approved = self.approved.lock();
+        *approved = epoch.max(*approved);
+    }
+
+    /// The latest epoch passed to [`Trust::approve`]; 0 if none.
+    #[must_use]
+    pub fn approved(&self) -> u64 {
+        *self.approved.lock()
+    }
+}
+
+/// Why a server is not believed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Distrust {
+    /// It did not respond to the query.
+    #[error("cannot verify the manager at {addr}: {error}")]
+    Unreachable {
+        /// Its host:port.
+        addr: String,
+        /// The cause.
+        error: String,
+    },
+    /// Its epoch is over.
+    #[error("manager {0} is from before the recovery of the cluster")]
+    Outdated(String),
+    /// It is in this node's epoch, but neither a known manager nor part of the current quorum.
+    #[error("the server at {0} is not a current manager")]
+    Former(String),
+    /// It has begun an epoch without being a current manager.
+    #[error(
+        "the server at {0} has recovered or restored the cluster, but is not a current manager; \
+         to follow it anyway, run `swarm join` with its address on this node"
+    )]
+    Unapproved(String),
+}
+
+/// A server's answer to [`query`].
+#[derive(Clone, Debug)]
+pub struct Server {
+    /// From its certificate.
+    pub node_id: NodeId,
+    /// What it reports; `addr` is where it was reached.
+    pub replica: Replica,
+}
+
+impl Server {
+    /// Whether it is one of `managers`, or has taken the address of one: a restored manager has a new node ID.
+    fn succeeds(&self, managers: &[ManagerPeer]) -> bool {
+        managers
+            .iter()
+            .any(|manager| manager.node_id == *self.node_id || manager.addr == self.replica.addr)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    Believe,
+    /// Believe it unless a known manager [`objects`].
+    AskOthers,
+}
+
+fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distrust> {
+    let (epoch, addr) = (server.replica.epoch, server.replica.addr.clone());
+    let is_listed = |manager: &ManagerPeer| manager.node_id == *server.node_id;
+    if epoch < known.epoch.max(approved) {
+        Err(Distrust::Outdated(addr))
+    } else if known.managers.is_empty() {
+        Ok(Verdict::Believe)
+    } else if epoch == known.epoch {
+        match known.managers.iter().any(is_listed) {
+            true => Ok(Verdict::Believe),
+            // This node may have missed its promotion. A disk image of a once single manager has a quorum too.
+            false if server.replica.has_quorum => Ok(Verdict::AskOthers),
+            false => Err(Distrust::Former(addr)),
+        }
+    } else if epoch == approved {
+        Ok(Verdict::Believe)
+    } else if server.succeeds(&known.managers) {
+        Ok(Verdict::AskOthers)
+    } else {
+        Err(Distrust::Unapproved(addr))
+    }
+}
+
+/// Whether `other` has a quorum that `server` is no longer part of. This node may have been offline at the demotion.
+fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
+    other.has_quorum
+        && other.epoch >= known.epoch
+        // Older versions do not list their managers.
+        && !other.managers.is_empty()
+        && !server.succeeds(&other.managers)
+}
+
+/// Asks the server at `addr` for its epoch and quorum. Checks its certificate, but not that it is a current manager.
+///
+/// # Errors
+/// It does not respond; the text is the cause.
+pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, String> {
+    let seen = Arc::new(Mutex::new(None));
+    let (own, record) = (Arc::clone(identity), Arc::clone(&seen));
+    let channel = connect_checked(
+        Arc::clone(&identity.net),
+        addr,
+        CALLS,
+        move || Arc::clone(&own.live.load().client),
+        Some(Arc::new(move |node_id| {
+            *record.lock() = Some(node_id);
+            ready(Ok(())).boxed()
+        })),
+    );
+    let mut client = SurvivorClient::new(channel.map_err(|error| error.to_string())?);
+    let replica = match timeout(QUERY_MAX, client.get_replica(Nothing {})).await {
+        Ok(Ok(response)) => response.into_inner(),
+        // A version without this method has no epochs.
+        Ok(Err(status))
+            if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) =>
+        {
+            Replica::default()
+        }
+        Ok(Err(status)) => return Err(with_causes(status.message().to_owned(), &status)),
+        Err(_) => return Err("no answer".to_owned()),
+    };
+    let node_id = seen.lock().take().ok_or("it showed no certificate")?;
+    Ok(Server {
+        node_id,
+        replica: Replica {
+            addr: addr.to_owned(),
+            ..replica
+        },
+    })
+}
+
+/// Checks that the server at `addr` may be followed, and returns its node ID. A later epoch that passes is approved.
+///
+/// # Errors
+/// It may not be followed, or does not respond.
+pub fn verify<'a>(
+    identity: &'a Arc<Identity>,
+    addr: &'a str,
+) -> BoxFuture<'a, Result<NodeId, Distrust>> {
+    Box::pin(async move {
+        let server = query(identity, addr)
+            .await
+            .map_err(|error| Distrust::Unreachable {
+                addr: addr.to_owned(),
+                error,
+            })?;
+        let (trust, own_id) = (identity.trust(), identity.node_id());
+        let known = trust.known();
+        if judge(&known, trust.approved(), &server)? == Verdict::AskOthers {
+            let mut queries = Vec::new();
+            for other in &known.managers {
+                if other.addr != addr && other.node_id != *own_id {
+                    queries.push(timeout(OBJECTION_MAX, query(identity, &other.addr)));
+                }
+            }
+            let responses = join_all(queries).await;
+            let mut others = responses.into_iter().flatten().flatten();
+            if others.any(|other| objects(&known, &other.replica, &server)) {
+                return Err(match server.replica.epoch == known.epoch {
+                    true => Distrust::Former(addr.to_owned()),
+                    false => Distrust::Unapproved(addr.to_owned()),
+                });
+            }
+            trust.approve(server.replica.epoch);
+        }
+        Ok(server.node_id)
+    })
+}
+
+/// Checks the server of a new connection. Only one that is not a known manager costs a query.
+pub(super) async fn admit(
+    identity: Arc<Identity>,
+    addr: Arc<str>,
+    node_id: NodeId,
+) -> Result<(), Distrust> {
+    let (known, approved) = (identity.trust().known(), identity.trust().approved());
+    let is_listed = (known.managers.iter()).any(|manager| manager.node_id == *node_id);
+    let is_current = approved <= known.epoch && (is_listed || known.managers.is_empty());
+    // One address may lead to several servers.
+    if is_current || node_id == identity.node_id() || verify(&identity, &addr).await? == node_id {
+        return Ok(());
+    }
+    Err(Distrust::Former(addr.to_string()))
+}
+
+/// Checks the epoch that the manager at `addr` reports in a session. Only a change of epoch costs a query.
+///
+/// # Errors
+/// The epoch may not be followed.
+pub async fn verify_epoch(
+    identity: &Arc<Identity>,
+    addr: &str,
+    epoch: u64,
+) -> Result<(), Distrust> {
+    let (known, approved) = (identity.trust().known(), identity.trust().approved());
+    match epoch.cmp(&known.epoch.max(approved)) {
+        std::cmp::Ordering::Less => Err(Distrust::Outdated(addr.to_owned())),
+        std::cmp::Ordering::Equal => Ok(()),
+        std::cmp::Ordering::Greater => verify(identity, addr).await.map(drop),
+    }
+}
+
+/// Records the managers that the agent's session lists. A list from under another root is ignored: local root has
+/// moved this node to a new cluster with `swarm recover --accept`.
+pub fn learn(identity: &Identity, info: &SessionInfo) {
+    // During a rotation, the certificate and the list change at different times.
+    let own = [identity.root_digest(), identity.issuer_digest()].map(|root| root.to_string());
+    let listed = RootDigest::of_pem(&info.root_ca_pem).map(|root| root.to_string());
+    if listed.is_ok_and(|root| own.contains(&root)) || own.contains(&info.next_root_digest) {
+        *identity.trust().session.lock() = Known {
+            epoch: info.epoch,
+            managers: info.managers.clone(),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn managers(names: &[&str]) -> Vec<ManagerPeer> {
+        let peer = |name: &&str| ManagerPeer {
+            node_id: (*name).to_owned(),
+            addr: format!("{name}:2377"),
+        };
+        names.iter().map(peer).collect()
+    }
+
+    fn known() -> Known {
+        Known {
+            epoch: 10,
+            managers: managers(&["h2", "h3"]),
+        }
+    }
+
+    fn server(node_id: &str, host: &str, epoch: u64, has_quorum: bool) -> Server {
+        Server {
+            node_id: node_id.into(),
+            replica: Replica {
+                addr: format!("{host}:2377"),
+                epoch,
+                has_quorum,
+                ..Replica::default()
+            },
+        }
+    }
+
+    #[test]
+    fn an_unknown_server_of_the_same_epoch_needs_a_quorum() {
+        let verdict = |server| judge(&known(), 0, &server);
+        assert_eq!(verdict(server("h2", "h2", 10, false)), Ok(Verdict::Believe));
+        assert_eq!(
+            verdict(server("h9", "h9", 10, true)),
+            Ok(Verdict::AskOthers)
+        );
+        assert!(matches!(
+            verdict(server("h1", "h1", 10, false)),
+            Err(Distrust::Former(_))
+        ));
+    }
+
+    #[test]
+    fn a_later_epoch_needs_a_current_manager_or_local_root() {
+        let verdict = |approved, server| judge(&known(), approved, &server);
+        for current in [
+            server("h2", "moved", 20, true),
+            server("new", "h2", 20, true),
+        ] {
+            assert_eq!(verdict(0, current), Ok(Verdict::AskOthers));
+        }
+        let removed = server("h1", "h1", 20, true);
+        assert_eq!(verdict(20, removed.clone()), Ok(Verdict::Believe));
+        // An approval is for one epoch only.
+        for approved in [0, 10, 15] {
+            assert!(matches!(
+                verdict(approved, removed.clone()),
+                Err(Distrust::Unapproved(_))
+            ));
+        }
+    }
+
+    #[test]
+    fn an_epoch_before_the_known_or_approved_one_is_refused() {
+        for (approved, epoch) in [(0, 9), (20, 10)] {
+            assert!(matches!(
+                judge(&known(), approved, &server("h2", "h2", epoch, true)),
+                Err(Distrust::Outdated(_))
+            ));
+        }
+    }
+
+    #[test]
+    fn only_a_quorum_without_the_server_objects() {
+        let objection = |epoch, has_quorum, names: &[&str]| {
+            let other = Replica {
+                epoch,
+                has_quorum,
+                managers: managers(names),
+                ..Replica::default()
+            };
+            objects(&known(), &other, &server("h2", "h2", 20, true))
+        };
+        assert!(objection(10, true, &["h3", "h4"]));
+        assert!(objection(15, true, &["h3"]));
+        assert!(!objection(10, true, &["h2", "h3", "h4"]));
+        assert!(!objection(10, false, &["h3", "h4"]));
+        assert!(!objection(5, true, &["h3"]));
+        assert!(!objection(10, true, &[]));
+    }
+}

@@ -1,0 +1,216 @@
+use swarm_proto::v1::{
+    Annotations, ContainerSpec, FileReference, HostOptions, Peer, Secret, SessionInfo, TaskSpec,
+    Version,
+};
+use swarm_store::testing::{cluster, create, network, node, task, transaction};
+
+use super::*;
+
+fn named(name: &str) -> Annotations {
+    Annotations {
+        name: name.to_owned(),
+        ..Annotations::default()
+    }
+}
+
+/// A node that runs the global service `web` with `image`.
+fn holdings(host: &str, revision: u64, image: &str) -> Holdings {
+    let spec = TaskSpec {
+        container: Some(ContainerSpec {
+            image: image.to_owned(),
+            ..ContainerSpec::default()
+        }),
+        ..TaskSpec::default()
+    };
+    Holdings {
+        revision,
+        info: Some(SessionInfo {
+            node: Some(node(host, "10.9.0.1")),
+            ..SessionInfo::default()
+        }),
+        tasks: vec![Task {
+            slot: 0,
+            node_id: host.to_owned(),
+            spec: Some(spec.into()),
+            spec_version: Some(Version { index: revision }),
+            service_annotations: Some(named("web").into()),
+            ..task(&format!("task-{host}"), "s1", &[])
+        }],
+        ..Holdings::default()
+    }
+}
+
+/// h3 claims the highest revision.
+fn three(change: impl FnOnce(&mut [Holdings; 3])) -> Vec<Holdings> {
+    let mut all = [("h1", 10), ("h2", 11), ("h3", 99)]
+        .map(|(host, revision)| holdings(host, revision, "nginx"));
+    change(&mut all);
+    all.into()
+}
+
+fn spec_of(held: &mut Holdings) -> &mut TaskSpec {
+    held.tasks[0].spec.as_mut().unwrap()
+}
+
+fn claimed(held: &mut Holdings) -> &mut Node {
+    held.info.as_mut().unwrap().node.as_mut().unwrap()
+}
+
+fn secret(data: &'static str) -> Secret {
+    Secret {
+        id: "k1".to_owned(),
+        spec: Some(FileSpec {
+            annotations: Some(named("key")),
+            data: data.into(),
+            ..FileSpec::default()
+        }),
+        ..Secret::default()
+    }
+}
+
+fn adopt_excluding(holdings: Vec<Holdings>, excluded: &Exclusions) -> Result<Adoption, String> {
+    let nodes = ["h1", "h2", "h3"].map(|host| create(node(host, "10.9.0.1")));
+    let first = transaction([create(cluster("c1"))].into_iter().chain(nodes));
+    let gathering = State::default().apply(1, &first).unwrap().state;
+    adopt(&gathering, holdings, excluded)
+}
+
+fn adopted(holdings: Vec<Holdings>) -> Adoption {
+    adopt_excluding(holdings, &Exclusions::default()).unwrap()
+}
+
+fn lines(set: &BTreeSet<String>) -> Vec<&str> {
+    set.iter().map(String::as_str).collect()
+}
+
+#[test]
+fn nodes_that_agree_leave_nothing_to_review() {
+    let made = adopted(three(|_| {}));
+    assert_eq!(made.state.tasks().count(), 3);
+    assert!(made.privileged.is_empty() && made.disagreements.is_empty() && made.lost.is_empty());
+}
+
+#[test]
+fn the_highest_revision_does_not_outvote_other_nodes() {
+    let made = adopted(three(|all| {
+        all[2] = holdings("h3", 99, "other");
+        spec_of(&mut all[2]).host = Some(HostOptions {
+            privileged: true,
+            ..HostOptions::default()
+        });
+        for (held, data) in all.iter_mut().zip(["real", "real", "forged"]) {
+            held.secrets.push(secret(data));
+        }
+    }));
+    let spec = made.state.service("s1").unwrap().spec.clone().unwrap();
+    assert_eq!(spec.task.unwrap().host, None);
+    assert_eq!(
+        made.state.file(ObjectKind::Secret, "k1").unwrap().data,
+        "real"
+    );
+    assert_eq!(
+        lines(&made.disagreements),
+        [
+            "secret key: using the data from h1, h2, not the data from h3",
+            "service web: using the spec with image nginx from h1, h2, not the spec with image other from h3",
+        ]
+    );
+    assert_eq!(
+        lines(&made.privileged),
+        ["global service web from h3, image other: privileged"]
+    );
+}
+
+#[test]
+fn what_the_api_would_refuse_is_not_adopted() {
+    let made = adopted(three(|all| {
+        all[2].tasks[0].service_id = "s2".to_owned();
+        all[2].tasks[0].service_annotations = Some(named("no/name").into());
+        all[2].secrets.push(secret(""));
+        all[2].networks.push(HeldNetwork {
+            network: Some(network("n1", "host", "")),
+            ..HeldNetwork::default()
+        });
+    }));
+    assert!(made.state.service("s2").is_none() && made.state.task("task-h3").is_none());
+    assert!(made.state.secret("k1").is_none() && made.state.network("n1").is_none());
+    let invalid = made
+        .lost
+        .iter()
+        .filter(|line| line.contains("from h3 is invalid"));
+    assert_eq!(invalid.count(), 3, "{:?}", made.lost);
+}
+
+#[test]
+fn claims_to_a_name_an_id_or_a_secret_of_others_are_reported() {
+    let made = adopted(three(|all| {
+        all[0].secrets.push(secret("real"));
+        let mut copy = all[2].tasks[0].clone();
+        copy.id = "task-h1".to_owned();
+        all[2].tasks[0].service_id = "s2".to_owned();
+        let container = spec_of(&mut all[2]).container.as_mut().unwrap();
+        container.secrets.push(FileReference {
+            id: "k1".to_owned(),
+            name: "harmless".to_owned(),
+            ..FileReference::default()
+        });
+        all[2].tasks.push(copy);
+    }));
+    assert!(made.state.service("s1").is_some() && made.state.service("s2").is_none());
+    let said = lines(&made.disagreements).join("\n");
+    for expected in [
+        "service web from h3 is not adopted",
+        "another task has its ID",
+        "from h3 uses secret key",
+    ] {
+        assert!(said.contains(expected), "{said}\n{:?}", made.lost);
+    }
+}
+
+#[test]
+fn a_node_s_own_hostname_and_labels_are_not_taken_silently() {
+    let made = adopted(three(|all| {
+        let node = claimed(&mut all[2]);
+        node.description.as_mut().unwrap().hostname = "h1".to_owned();
+        let annotations = node
+            .spec
+            .as_mut()
+            .unwrap()
+            .annotations
+            .get_or_insert_default();
+        annotations.labels.insert("vault".into(), "yes".into());
+        all[1].networks.push(HeldNetwork {
+            endpoints: vec![EndpointEntry {
+                node_id: "h3".to_owned(),
+                peer: Some(Peer {
+                    hostname: "h3".to_owned(),
+                    ..Peer::default()
+                }),
+                ..EndpointEntry::default()
+            }],
+            ..HeldNetwork::default()
+        });
+    }));
+    assert_eq!(made.state.node("h3").unwrap().hostname(), "h3");
+    assert_eq!(
+        lines(&made.disagreements),
+        ["hostname of node h3: using h3 from h2, h3, not h1 from h3"]
+    );
+    assert_eq!(lines(&made.labels), ["h3 claims vault=yes"]);
+}
+
+#[test]
+fn root_can_exclude_a_service_or_a_node() {
+    let exclude = |services: &[&str], nodes: &[&str]| {
+        let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+        let excluded = Exclusions {
+            services: owned(services),
+            nodes: owned(nodes),
+        };
+        adopt_excluding(three(|all| all[2] = holdings("h3", 99, "other")), &excluded)
+    };
+    let made = exclude(&[], &["h3"]).unwrap();
+    assert!(made.state.node("h3").is_none() && made.disagreements.is_empty());
+    assert_eq!(exclude(&["web"], &[]).unwrap().state.tasks().count(), 0);
+    assert!(exclude(&["typo"], &[]).is_err() && exclude(&[], &["typo"]).is_err());
+}
