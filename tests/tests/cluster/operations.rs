@@ -11,7 +11,7 @@ use swarm_tests::lab::wait_until;
 use swarm_tests::load::Fetcher;
 
 /// Runs lines of a shell on a host until one fails. `docker` speaks to that host.
-fn sh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
+pub(crate) fn sh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
     let script = format!(
         "set -e; export DOCKER_HOST=unix:///run/swarm/docker.sock SWARM_PASSPHRASE=sesame\n{script}"
     );
@@ -19,18 +19,18 @@ fn sh(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
 }
 
 /// Waits until they succeed.
-fn soon(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
+pub(crate) fn soon(cluster: &Cluster, host: &str, script: &str) -> Result<String> {
     wait_until(PATIENCE, script, || sh(cluster, host, script).map(Some))
 }
 
 /// They must fail, and say this.
-fn refused(cluster: &Cluster, host: &str, script: &str, why: &str) -> Result<()> {
+pub(crate) fn refused(cluster: &Cluster, host: &str, script: &str, why: &str) -> Result<()> {
     let said = sh(cluster, host, &format!("! ({script}) 2>&1"))?;
     ensure!(said.contains(why), "{script}: {said}");
     Ok(())
 }
 
-fn ready(cluster: &Cluster, manager: &str, count: usize) -> Result<()> {
+pub(crate) fn ready(cluster: &Cluster, manager: &str, count: usize) -> Result<()> {
     soon(
         cluster,
         manager,
