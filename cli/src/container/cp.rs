@@ -1,5 +1,8 @@
 //! `swarm cp`: files between a container and this machine.
 
+mod extract;
+
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,12 +57,13 @@ impl Cp {
     }
 
     async fn fetch(&self, container: &str, path: &str, engine: &Engine) -> Result {
+        // The copy is named after the path that was typed, never after what the container says.
+        let name = Path::new(path).file_name().filter(|_| !is_contents(path));
+        let name = name.map(OsStr::to_owned);
         let mut path = path.to_owned();
         if self.follow_link
             && let Some(stat) = stat(container, &path, engine).await?
-            && let Some(target) = stat["linkTarget"]
-                .as_str()
-                .filter(|target| !target.is_empty())
+            && let Some(target) = link_target(&stat)
         {
             target.clone_into(&mut path);
         }
@@ -73,7 +77,7 @@ impl Cp {
             }
             unpack(
                 pieces,
-                is_contents(&path),
+                name.as_deref(),
                 Path::new(&destination),
                 destination.ends_with('/'),
             )
@@ -100,7 +104,13 @@ impl Cp {
             false => fs::symlink_metadata(&source),
         };
         let is_directory = found.map_err(about)?.is_dir();
-        let there = stat(container, path, engine).await?;
+        let mut there = stat(container, path, engine).await?;
+        // A link that was typed as the destination is followed, inside the container.
+        let resolved = there.as_ref().and_then(link_target).map(str::to_owned);
+        let path = resolved.as_deref().unwrap_or(path);
+        if resolved.is_some() {
+            there = stat(container, path, engine).await?;
+        }
         let there = there.map(|stat| stat["mode"].as_u64().unwrap_or_default() & DIRECTORY != 0);
         let target = target(
             &source,
@@ -149,6 +159,13 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Val
         .ok()
         .and_then(|text| serde_json::from_slice(&text).ok());
     Ok(Some(stat.unwrap_or_default()))
+}
+
+/// Where a symbolic link in a container ends.
+fn link_target(stat: &Value) -> Option<&str> {
+    stat["linkTarget"]
+        .as_str()
+        .filter(|target| !target.is_empty())
 }
 
 /// "dir/." is what is in it.
@@ -213,76 +230,25 @@ fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn io::Write) -> io:
     archive.into_inner().map(drop)
 }
 
-/// Unpacks an archive of one thing beside its place, then moves it there.
+/// Unpacks an archive of one file or directory at `place`, or under `name` in it if it is a directory.
+/// Without a name, the contents of the archived directory go into `place`.
+///
+/// `place` may be a link to a directory. No other link is followed.
 fn unpack(
     archive: impl io::Read,
-    contents: bool,
+    name: Option<&OsStr>,
     place: &Path,
     is_directory: bool,
 ) -> io::Result<()> {
-    let there = fs::metadata(place);
-    let into = there.as_ref().is_ok_and(fs::Metadata::is_dir);
-    if is_directory && !into {
+    if place.is_dir() {
+        return extract::extract(archive, place, name);
+    }
+    let Some(name) = place.file_name().filter(|_| !is_directory) else {
         let missing = format!("no such directory: {}", place.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, missing));
-    }
-    let parent = match (into, place.parent()) {
-        (true, _) => place,
-        (false, Some(parent)) if !parent.as_os_str().is_empty() => parent,
-        (false, _) => Path::new("."),
     };
-    let named =
-        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", parent.display()));
-    let beside = tempfile::Builder::new()
-        .prefix(".swarm-cp-")
-        .tempdir_in(parent)
-        .map_err(named)?;
-    let mut archive = tar::Archive::new(archive);
-    archive.set_preserve_permissions(true);
-    archive.set_overwrite(true);
-    // Whatever an archive says, nothing of it gets out of there.
-    archive.unpack(beside.path())?;
-    let mut top = fs::read_dir(beside.path())?;
-    let Some(first) = top.next().transpose()? else {
-        return Ok(());
-    };
-    let several = top.next().is_some();
-    let target = match into && !contents {
-        true => place.join(first.file_name()),
-        false => place.to_owned(),
-    };
-    // An archive of what is in a directory may have it without the directory.
-    let from = match several {
-        true => beside.path().to_owned(),
-        false => first.path(),
-    };
-    merge(&from, &target)
-}
-
-/// Moves a file or directory; directories that are there already keep what they have.
-fn merge(from: &Path, to: &Path) -> io::Result<()> {
-    let is_directory = |path: &Path| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir());
-    match (
-        is_directory(from),
-        fs::metadata(to).is_ok_and(|found| found.is_dir()),
-    ) {
-        (true, true) => {
-            for entry in fs::read_dir(from)? {
-                let entry = entry?;
-                merge(&entry.path(), &to.join(entry.file_name()))?;
-            }
-            Ok(())
-        }
-        (true, false) if fs::symlink_metadata(to).is_ok() => Err(io::Error::new(
-            io::ErrorKind::AlreadyExists,
-            format!("cannot copy a directory over the file {}", to.display()),
-        )),
-        (false, true) => Err(io::Error::new(
-            io::ErrorKind::AlreadyExists,
-            format!("cannot copy a file over the directory {}", to.display()),
-        )),
-        _ => fs::rename(from, to),
-    }
+    let parent = place.parent().filter(|parent| *parent != Path::new(""));
+    extract::extract(archive, parent.unwrap_or(Path::new(".")), Some(name))
 }
 
 #[cfg(test)]
@@ -323,17 +289,18 @@ mod tests {
             pack(&source, "src", false, &mut out).unwrap();
             io::Cursor::new(out)
         };
+        let name = Some(OsStr::new("src"));
         let there = dir.path().join("there");
         fs::create_dir(&there).unwrap();
         fs::write(there.join("kept"), "").unwrap();
-        unpack(archive(), false, &there, false).unwrap();
+        unpack(archive(), name, &there, false).unwrap();
         assert!(there.join("src/sub/file").exists());
-        unpack(archive(), true, &there, true).unwrap();
+        unpack(archive(), None, &there, true).unwrap();
         assert!(there.join("sub/file").exists() && there.join("kept").exists());
-        unpack(archive(), false, &dir.path().join("new"), false).unwrap();
+        unpack(archive(), name, &dir.path().join("new"), false).unwrap();
         assert!(dir.path().join("new/sub/file").exists());
-        assert!(unpack(archive(), false, &there.join("kept"), false).is_err());
-        assert!(unpack(archive(), false, &dir.path().join("none/"), true).is_err());
+        assert!(unpack(archive(), name, &there.join("kept"), false).is_err());
+        assert!(unpack(archive(), name, &dir.path().join("none/"), true).is_err());
         // Nothing is left beside it.
         let left = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(left, 3);
