@@ -106,7 +106,7 @@ pub async fn roll_back(services: &Services, id: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// "active", "pause" or "drain"
+/// Sets a node to "active", "pause" or "drain". A drain is rolling, like `swarm node drain`.
 pub async fn set_availability(services: &Services, id: &str, wish: &str) -> Result<(), Refusal> {
     let wish = match wish {
         "active" => NodeAvailability::Active,
@@ -122,6 +122,7 @@ pub async fn set_availability(services: &Services, id: &str, wish: &str) -> Resu
     let version = node.version();
     let mut spec = node.spec.unwrap_or_default();
     spec.set_availability(wish);
+    spec.rolling_drain = wish == NodeAvailability::Drain;
     let request = UpdateNodeRequest {
         node_id: node.id,
         version,

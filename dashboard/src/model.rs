@@ -9,7 +9,9 @@ use swarm_insight::why::{View, standing};
 use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
 use swarm_proto::task_state;
 use swarm_proto::v1::service_mode::Mode;
-use swarm_proto::v1::{NodeAvailability, Service, Severity, Task, TaskState, UpdateState};
+use swarm_proto::v1::{
+    NodeAvailability, Service, ServiceSpec, Severity, Task, TaskState, UpdateState,
+};
 use swarm_store::State;
 
 /// By section and ID, each as text: what is equal need not be sent again.
@@ -54,7 +56,9 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             &service.id,
             json!({
                 "name": service.name(),
-                "image": image(service),
+                "image": image(service.spec.as_ref()),
+                "previousImage": service.history.last().map(|kept| image(kept.spec.as_ref())),
+                "range": range(service),
                 "mode": mode(service),
                 "wanted": standing.wanted,
                 "running": standing.running,
@@ -128,8 +132,14 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
     model
 }
 
-fn image(service: &Service) -> String {
-    let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+/// The bounds of autoscaling, as in "2..10".
+fn range(service: &Service) -> Option<String> {
+    let range = service.spec.as_ref()?.autoscale()?;
+    Some(format!("{}..{}", range.min, range.max))
+}
+
+fn image(spec: Option<&ServiceSpec>) -> String {
+    let task = spec.and_then(|spec| spec.task.as_ref());
     let container = task.and_then(|task| task.container.as_ref());
     let image = container.map_or("", |container| &container.image);
     image.split('@').next().unwrap_or_default().to_owned()

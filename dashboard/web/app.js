@@ -16,6 +16,8 @@ const cluster = Object.fromEntries(SECTIONS.map((section) => [section, new Map()
 let connected = false;
 let trouble = "";
 let show = () => {};
+// The open confirmation: { title, effects, verb, resolve }.
+let question = null;
 
 // --- What comes ----------------------------------------------------------------
 
@@ -68,15 +70,64 @@ function ago(seconds) {
   return past < 172800 ? `${Math.floor(past / 3600)} h` : `${Math.floor(past / 86400)} days`;
 }
 
-// Something that was asked for: disabled meanwhile, and the refusal is said.
+// Resolves to whether the user confirms.
+function confirmed(content) {
+  return new Promise((resolve) => { question = { ...content, resolve }; show(); });
+}
+
+// Runs a request, after a confirmation if one is given. Its buttons are disabled meanwhile, and an error is shown.
 function useAction(say) {
   const [busy, setBusy] = useState(false);
-  const run = async (work) => {
+  const run = async (work, confirmation) => {
+    if (confirmation && !(await confirmed(confirmation))) return;
     setBusy(true);
     try { await work(); say(""); } catch (error) { say(error.message); }
     setBusy(false);
   };
   return [busy, run];
+}
+
+// --- Confirmations: every action that stops a task or ends autoscaling has one ---------
+
+const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+const LOST_FILES = "Files that a stopped task wrote outside a volume are lost.";
+const replaces = (service) => `This stops and replaces its tasks (${service.running} running).`;
+
+function scaleQuestion(service, replicas) {
+  const stops = replicas < service.wanted;
+  if (!stops && !service.range) return null;
+  return { title: `Scale ${service.name} from ${service.wanted} to ${counted(replicas, "replica")}?`, verb: "Scale", effects: [
+    service.range && `This ends autoscaling (${service.range} replicas): the service stays at ${replicas}.`,
+    stops && (replicas === 0 ? "This stops its last task: the service becomes unavailable." : "This stops 1 task."),
+    stops && LOST_FILES] };
+}
+
+const updateQuestion = (service, image) => ({ title: `Update ${service.name} to ${image}?`, verb: "Update", effects: [replaces(service), LOST_FILES] });
+const restartQuestion = (service) => ({ title: `Restart the tasks of ${service.name}?`, verb: "Restart", effects: [replaces(service), LOST_FILES] });
+
+const rollbackQuestion = (service) => ({ title: `Roll back ${service.name}?`, verb: "Roll back", effects: [
+  `This restores the previous version, with the image ${service.previousImage}, and stops the tasks that do not match it (${service.running} running).`,
+  LOST_FILES] });
+
+function drainQuestion(node) {
+  const names = all("tasks").filter((task) => task.node === node.id && task.runs).sort(byName).map((task) => task.name);
+  const listed = names.slice(0, NAMED_MAX).join(", ") + (names.length > NAMED_MAX ? ", …" : "");
+  return { title: `Drain ${node.name}?`, verb: "Drain", effects: [
+    names.length ? `This stops its ${counted(names.length, "task")} (${listed}), and it takes no new ones.` : "It runs no task, and takes no new ones.",
+    "Replicas move one after the other, as with swarm node drain; one that fits on no other node keeps running. Tasks of global services and jobs stop at once.",
+    LOST_FILES] };
+}
+
+function Confirmation({ title, effects, verb, resolve }) {
+  const dialog = useRef();
+  useEffect(() => dialog.current.showModal(), []);
+  const answer = (yes) => { question = null; show(); resolve(yes); };
+  // Escape closes the dialog. Cancel comes first, so it has the focus.
+  return html`<dialog ref=${dialog} role="alertdialog" aria-labelledby="question" aria-describedby="effects" onclose=${() => answer(false)}>
+    <h2 id="question">${title}</h2>
+    <div id="effects">${effects.filter(Boolean).map((effect) => html`<p key=${effect}>${effect}</p>`)}</div>
+    <div class="row"><button onClick=${() => answer(false)}>Cancel</button><button class="bad" onClick=${() => answer(true)}>${verb}</button></div>
+  </dialog>`;
 }
 
 // --- Parts of the page ------------------------------------------------------------
@@ -144,13 +195,16 @@ function Nodes({ open, has }) {
 
 function Service({ service, open, say }) {
   const [busy, run] = useAction(say);
-  const scale = (by) => run(() => act(`services/${service.id}/scale?replicas=${Math.max(0, service.wanted + by)}`));
+  const scale = (by) => {
+    const replicas = Math.max(0, service.wanted + by);
+    run(() => act(`services/${service.id}/scale?replicas=${replicas}`), scaleQuestion(service, replicas));
+  };
   return html`<div class="service">
     <h3><span class=${serviceMood(service)} aria-hidden="true">● </span><button class="plain" onClick=${() => open({ section: "services", id: service.id })}>${service.name}</button></h3>
     <div class="scale">${service.running} / ${service.wanted}
       ${service.mode === "replicated" && html`<button disabled=${busy || service.wanted === 0} aria-label="One replica less of ${service.name}" onClick=${() => scale(-1)}>−</button>
       <button disabled=${busy} aria-label="One replica more of ${service.name}" onClick=${() => scale(1)}>+</button>`}</div>
-    <div class="more soft">${service.image} ${service.ports.join(" ")} ${service.updating ? "· updating" : ""}</div>
+    <div class="more soft">${service.image} ${service.ports.join(" ")} ${service.range ? `· autoscaling ${service.range}` : ""} ${service.updating ? "· updating" : ""}</div>
     ${service.trouble && html`<div class="more ${serviceMood(service)}">${service.trouble}</div>`}</div>`;
 }
 
@@ -281,18 +335,18 @@ function Screen({ task }) {
 function ServiceActions({ service, say }) {
   const [busy, run] = useAction(say);
   const [image, setImage] = useState(service.image);
-  const post = (what) => () => run(() => act(`services/${service.id}/${what}`));
-  const update = (event) => { event.preventDefault(); run(() => act(`services/${service.id}/update?image=${encodeURIComponent(image)}`)); };
+  const post = (what, confirmation) => () => run(() => act(`services/${service.id}/${what}`), confirmation(service));
+  const update = (event) => { event.preventDefault(); run(() => act(`services/${service.id}/update?image=${encodeURIComponent(image)}`), updateQuestion(service, image)); };
   return html`<form class="row" onSubmit=${update}><input class="grow" aria-label="Image" value=${image} onInput=${(event) => setImage(event.target.value)} />
-    <button disabled=${busy || image === service.image}>Update</button><button type="button" disabled=${busy} onClick=${post("rollback")}>Roll back</button>
-    <button type="button" disabled=${busy} onClick=${post("restart")}>Restart tasks</button></form>`;
+    <button disabled=${busy || image === service.image}>Update</button><button type="button" disabled=${busy || service.previousImage === null} onClick=${post("rollback", rollbackQuestion)}>Roll back</button>
+    <button type="button" disabled=${busy} onClick=${post("restart", restartQuestion)}>Restart tasks</button></form>`;
 }
 
 function NodeActions({ node, say }) {
   const [busy, run] = useAction(say);
-  const wishes = { active: "Takes tasks", pause: "Keeps its tasks, takes no new ones", drain: "Has no tasks" };
+  const wishes = { active: "Active", pause: "Pause (no new tasks)", drain: "Drain" };
   return html`<div class="row">${Object.entries(wishes).map(([wish, text]) => html`<button key=${wish} disabled=${busy} aria-pressed=${node.availability === wish}
-    onClick=${() => run(() => act(`nodes/${node.id}/availability?to=${wish}`))}>${text}</button>`)}</div>`;
+    onClick=${() => run(() => act(`nodes/${node.id}/availability?to=${wish}`), wish === "drain" && drainQuestion(node))}>${text}</button>`)}</div>`;
 }
 
 function CloseUp({ what, open, close, say }) {
@@ -322,6 +376,7 @@ function App() {
   show = () => tick((count) => count + 1);
   useEffect(() => {
     const keys = (event) => {
+      if (question) return;
       if (event.key === "Escape" && !event.target.closest?.(".screen")) setWhat(null);
       if (event.key === "/" && !/INPUT|TEXTAREA/.test(event.target.tagName)) { event.preventDefault(); document.querySelector("input[type=search]")?.focus(); }
     };
@@ -344,7 +399,8 @@ function App() {
           <${Networks} open=${setWhat} has=${has} />
           <section class="card" aria-labelledby="events"><h2 id="events">The last hour</h2><${Events} /></section></div>
       </div></main>`}
-    ${what && html`<${CloseUp} what=${what} open=${setWhat} close=${() => setWhat(null)} say=${say} />`}`;
+    ${what && html`<${CloseUp} what=${what} open=${setWhat} close=${() => setWhat(null)} say=${say} />`}
+    ${question && html`<${Confirmation} ...${question} />`}`;
 }
 
 if (localStorage.theme) document.documentElement.dataset.theme = localStorage.theme;

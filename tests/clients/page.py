@@ -13,6 +13,71 @@ def swarm(*words):
     return subprocess.run(["swarm", *words], check=True, capture_output=True, text=True).stdout
 
 
+def click(page, selector, condition):
+    found = f"[...document.querySelectorAll('{selector}')].find(button => {condition} && !button.disabled)"
+    page.wait(found)
+    page.eval(f"{found}.click()")
+
+
+def asks(page, press, state, *effects):
+    """An action names its effects and sends nothing until it is confirmed; then `state` changes."""
+    page.eval("""window.realFetch ??= fetch; window.posts = 0;
+        window.fetch = (url, options) => { if (options?.method === 'POST') posts++; return realFetch(url, options); }; null""")
+    before = state()
+    for answer in ["button.textContent === 'Cancel'", None, "button.textContent !== 'Cancel'"]:
+        press()
+        page.wait("document.querySelector('dialog[open]')")
+        text = page.eval("document.querySelector('dialog').textContent")
+        assert all(effect in text for effect in effects), f"{effects} in {text}"
+        assert page.eval("document.activeElement.textContent") == "Cancel"
+        assert page.eval("posts") == 0 and state() == before, f"done without confirmation: {text}"
+        if answer:
+            click(page, "dialog button", answer)
+        else:
+            page.do("Input.dispatchKeyEvent", type="rawKeyDown", key="Escape", code="Escape", windowsVirtualKeyCode=27)
+        page.wait("!document.querySelector('dialog')")
+    page.until(lambda: state() != before, f"the effect of: {text}")
+
+
+def confirmations(page, image):
+    """Every other action that stops a task or ends autoscaling."""
+    def field(path):
+        return lambda: swarm("service", "inspect", "--format", "{{json .Spec." + path + "}}", "db").strip()
+
+    def in_panel(label):
+        return lambda: click(page, "aside button", f"button.textContent === '{label}'")
+
+    def more():
+        click(page, ".scale button", "button.ariaLabel === 'One replica more of db'")
+
+    swarm("service", "create", "--quiet", "--name", "db", "--replicas", "1..4", "--constraint", "node.hostname==h3", image)
+    page.wait("document.body.textContent.includes('autoscaling 1..4')")
+    asks(page, more, field("Mode.Replicated.Replicas"), "ends autoscaling (1..4 replicas)")
+    page.wait("!document.body.textContent.includes('autoscaling 1..4')")
+    # More replicas of a fixed number stop nothing.
+    more()
+    page.until(lambda: field("Mode.Replicated.Replicas")() == "3", "3 replicas without a question")
+
+    click(page, ".service h3 button", "button.textContent === 'db'")
+    asks(page, in_panel("Restart tasks"), field("TaskTemplate.ForceUpdate"), "stops and replaces its tasks")
+    asks(page, in_panel("Roll back"), field("TaskTemplate.ForceUpdate"), "previous version", image)
+    page.eval("""{ const input = document.querySelector('aside input'); input.value = input.value.replace('nginx', 'busybox');
+        input.dispatchEvent(new Event('input')); }""")
+    asks(page, in_panel("Update"), field("TaskTemplate.ContainerSpec.Image"), "busybox", "stops and replaces its tasks")
+    swarm("service", "rm", "db")
+
+    # As with `swarm node drain`, the other replicas move and one that fits nowhere else keeps running.
+    def states(service):
+        return swarm("service", "ps", "--filter", "desired-state=running", "--format", "{{.Node}} {{.CurrentState}}", service)
+
+    swarm("service", "create", "--quiet", "--name", "pinned", "--constraint", "node.hostname==h3", image)
+    page.wait("[...document.querySelectorAll('.tile.good')].some(tile => tile.textContent === 'pinned.1')")
+    click(page, ".node h3 button", "button.textContent === 'h3'")
+    asks(page, in_panel("Drain"), lambda: swarm("node", "inspect", "--format", "{{.Spec.Availability}}", "h3"), "Drain h3?", "pinned.1")
+    page.until(lambda: len(states("pinned").splitlines()) == 2, "a replacement waits")
+    assert "h3 Running" in states("pinned"), states("pinned")
+
+
 def main():
     service, image = sys.argv[1], sys.argv[2]
     link = swarm("dashboard").splitlines()[0]
@@ -31,7 +96,8 @@ def main():
         page.wait(f"{tiles} === 5")
         assert time.monotonic() - begun < 1, "the page lags"
         # The page scales: the command says so.
-        page.eval(button.format(".scale button", f"button.ariaLabel === 'One replica less of {service}'"))
+        asks(page, lambda: click(page, ".scale button", f"button.ariaLabel === 'One replica less of {service}'"),
+             lambda: swarm("service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", service), "from 5 to 4", "stops 1 task")
         page.until(lambda: swarm("service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", service).strip() == "4", "4 replicas")
 
         # A task that cannot run: the same cause as the command names.
@@ -56,6 +122,8 @@ def main():
         page.wait("document.querySelector('.xterm-rows').textContent.includes('420')")
         page.eval(button.format("aside button", "button.textContent === 'Log'"))
         page.wait("document.querySelector('pre.log')")
+
+        confirmations(page, image)
 
         loaded = json.loads(page.eval("JSON.stringify(performance.getEntriesByType('resource').map(entry => new URL(entry.name).origin))"))
         assert set(loaded) == {page.eval("location.origin")}, f"asked elsewhere: {loaded}"
