@@ -19,7 +19,7 @@ use crate::daemon::Daemon;
 use crate::engine::Call;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
-use crate::output;
+use crate::output::{self, Text};
 
 /// Somebody waits for the next letter.
 const PATIENCE: Duration = Duration::from_millis(700);
@@ -43,7 +43,7 @@ pub fn run(flags: &Completion) -> Result {
         .env(ASKED, &flags.shell)
         .output()
         .map_err(failed)?;
-    output::print(&String::from_utf8_lossy(&said.stdout))
+    output::print(&Text::document(&String::from_utf8_lossy(&said.stdout)))
 }
 
 /// Answers a shell and ends the process, if it is a shell that asks.
@@ -102,6 +102,8 @@ fn completed(argument: Arg) -> Arg {
 fn candidates(kind: Named, begun: &OsStr) -> Vec<CompletionCandidate> {
     let begun = begun.to_string_lossy();
     let names = names_now(kind).unwrap_or_default().into_iter();
+    // The shell would print such a name unescaped, and an escaped one would name nothing.
+    let names = names.filter(|name| !name.contains(swarm_text::is_control));
     let fitting = names.filter(|name| name.starts_with(&*begun));
     fitting.map(CompletionCandidate::new).collect()
 }

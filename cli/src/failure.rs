@@ -6,6 +6,8 @@ use std::path::Path;
 use http::StatusCode;
 use tonic::Status;
 
+use crate::output::Text;
+
 /// The daemon has answered before, or the command would not have begun.
 const GONE: &str = "The connection to the swarm daemon has ended: swarmd has stopped or was restarted. What was asked for may have been done; look before you ask again.";
 
@@ -23,6 +25,8 @@ pub enum Failure {
     },
     /// What the command line itself found, whole.
     Plain(String),
+    /// Several problems, or a problem and its remedy: one line each.
+    Lines(Vec<String>),
     /// Everything has been said; only the exit status is left.
     Exit(u8),
 }
@@ -61,14 +65,23 @@ impl Failure {
             }
             Self::Engine { message, .. } => Some(format!("Error response from daemon: {message}")),
             Self::Plain(text) => Some(text.clone()),
+            Self::Lines(lines) => Some(lines.join("; ")),
             Self::Exit(_) => None,
+        }
+    }
+
+    /// What is printed on standard error.
+    pub fn report(&self) -> Text {
+        match self {
+            Self::Lines(lines) => lines.iter().collect(),
+            other => other.text().into_iter().collect(),
         }
     }
 
     /// The exit status.
     pub fn code(&self) -> u8 {
         match self {
-            Self::Daemon(_) | Self::Engine { .. } | Self::Plain(_) => 1,
+            Self::Daemon(_) | Self::Engine { .. } | Self::Plain(_) | Self::Lines(_) => 1,
             Self::Exit(code) => *code,
         }
     }

@@ -3,6 +3,9 @@
 //! One file per verb. Flags parse into plain data; specs are built from them by
 //! pure functions; errors are one sentence on standard error and exit status 1.
 
+// They would bypass the escaping in `output`.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
 mod arguments;
 mod auth;
 mod cert;
@@ -41,6 +44,7 @@ use clap::error::ErrorKind;
 use daemon::Daemon;
 use engine::{Engine, Target};
 use failure::Result;
+use output::Text;
 use swarm_proto::v1::ObjectKind;
 
 /// Runs containers on a cluster of machines
@@ -141,7 +145,7 @@ pub fn main() -> ExitCode {
                 }
                 _ => {
                     let usage = arguments::usage(&error);
-                    output::warn(&usage);
+                    output::eprint(&Text::document(&format!("{usage}\n")));
                     // 1 would be the container's own.
                     match usage.contains("swarm run ") {
                         true => ExitCode::from(container::REFUSED),
@@ -164,9 +168,7 @@ pub fn main() -> ExitCode {
     match runtime.block_on(run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            if let Some(text) = failure.text() {
-                output::warn(&text);
-            }
+            output::eprint(&failure.report());
             ExitCode::from(failure.code())
         }
     }

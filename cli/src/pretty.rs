@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::output::Text;
+
 /// Text that grows line by line.
 #[derive(Debug, Default)]
-pub struct Pretty(String);
+pub struct Pretty(Text);
 
 impl Pretty {
     /// Empty.
@@ -14,27 +16,29 @@ impl Pretty {
 
     /// `Label:<TAB>value`
     pub fn put(&mut self, label: &str, value: &str) {
-        let tabs = if label.len() < 7 { "\t\t" } else { "\t" };
-        self.raw(&format!("{label}:{tabs}{value}\n"));
+        self.field(&format!("{label}:"), label.len() < 7, value);
     }
 
     /// A label that lines below belong to.
     pub fn head(&mut self, label: &str) {
-        self.raw(&format!("{label}:\n"));
+        self.line(&format!("{label}:"));
     }
 
     /// A line below a head.
     pub fn indented(&mut self, label: &str, value: &str) {
-        let tabs = if label.trim_start().len() < 6 {
-            "\t\t"
-        } else {
-            "\t"
+        let is_short = label.trim_start().len() < 6;
+        let label = match label.strip_prefix('\t') {
+            Some(label) => format!("  {label}:"),
+            None => format!(" {label}:"),
         };
-        let line = match label.strip_prefix('\t') {
-            Some(label) => format!("  {label}:{tabs}{value}\n"),
-            None => format!(" {label}:{tabs}{value}\n"),
-        };
-        self.raw(&line);
+        self.field(&label, is_short, value);
+    }
+
+    fn field(&mut self, label: &str, is_short: bool, value: &str) {
+        match is_short {
+            true => self.tabbed(&[label, "", value]),
+            false => self.tabbed(&[label, value]),
+        }
     }
 
     /// A line below a head, unless it has no value.
@@ -51,17 +55,22 @@ impl Pretty {
         }
         self.head(label);
         for (key, value) in labels {
-            self.raw(&format!(" - {key}={value}\n"));
+            self.line(&format!(" - {key}={value}"));
         }
     }
 
-    /// Text as it is.
-    pub fn raw(&mut self, text: &str) {
-        self.0.push_str(text);
+    /// Appends one line.
+    pub fn line(&mut self, line: &str) {
+        self.0.line(line);
+    }
+
+    /// Appends one line of fields separated by tabs.
+    pub fn tabbed(&mut self, fields: &[&str]) {
+        self.0.tabbed(fields);
     }
 
     /// The whole.
-    pub fn done(self) -> String {
+    pub fn done(self) -> Text {
         self.0
     }
 }

@@ -111,7 +111,9 @@ fn typed_with_docker(message: &str) -> String {
 
 impl From<Refusal> for Answer {
     fn from(refusal: Refusal) -> Self {
-        json(refusal.status, &json!({"message": refusal.message}))
+        // Clients print error messages as they are.
+        let message = swarm_text::escape(&refusal.message);
+        json(refusal.status, &json!({"message": message}))
     }
 }
 

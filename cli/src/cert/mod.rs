@@ -157,17 +157,23 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
         write(&directory.join(name), text, mode).map_err(about)?;
     }
     let certificate = answer.certificate.unwrap_or_default();
-    output::line(&format!(
-        "{} may use Docker's API until {}. With the directory {} on another machine:\n\n    \
-         export DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH={} DOCKER_HOST=tcp://NODE:2376 SWARM_HOST=tcp://NODE:2376\n\n\
-         NODE is any node with docker-listen in /etc/swarm/swarmd.toml.",
-        flags.name,
-        human::rfc3339(certificate.expires_at.as_ref()),
-        directory.display(),
-        std::path::absolute(&directory)
-            .unwrap_or(directory.clone())
-            .display(),
-    ))
+    let until = human::rfc3339(certificate.expires_at.as_ref());
+    let absolute = std::path::absolute(&directory).unwrap_or(directory.clone());
+    output::lines([
+        format!(
+            "{} may use Docker's API until {until}. With the directory {} on another machine:",
+            flags.name,
+            directory.display()
+        )
+        .as_str(),
+        "",
+        &format!(
+            "    export DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH={} DOCKER_HOST=tcp://NODE:2376 SWARM_HOST=tcp://NODE:2376",
+            absolute.display()
+        ),
+        "",
+        "NODE is any node with docker-listen in /etc/swarm/swarmd.toml.",
+    ])
 }
 
 /// Writes a new file that nobody else reads before it has its mode.

@@ -25,7 +25,7 @@ pub async fn run(flags: Info, daemon: &Daemon) -> Result {
         Some("json") => output::line(&value(&info).to_string()),
         Some(template) => {
             let template = Template::parse(template, false).map_err(Failure::Plain)?;
-            output::line(&template.render(&value(&info)).map_err(Failure::Plain)?)
+            output::value(&template.render(&value(&info)).map_err(Failure::Plain)?)
         }
     }
 }
@@ -62,15 +62,14 @@ fn value(info: &InfoResponse) -> Value {
     })
 }
 
-fn text(info: &InfoResponse) -> String {
-    let mut text = format!(
-        "Name: {}\nServer Version: {}\nContainers Running: {}\nSwarm: {}\n",
-        info.hostname,
-        info.version,
-        info.containers_running,
-        state(info)
-    );
-    let mut put = |label: &str, value: &str| text.push_str(&format!(" {label}: {value}\n"));
+fn text(info: &InfoResponse) -> output::Text {
+    let mut text = output::Text::from_iter([
+        format!("Name: {}", info.hostname),
+        format!("Server Version: {}", info.version),
+        format!("Containers Running: {}", info.containers_running),
+        format!("Swarm: {}", state(info)),
+    ]);
+    let mut put = |label: &str, value: &str| text.line(&format!(" {label}: {value}"));
     if !info.error.is_empty() {
         put("Error", &info.error);
     }
@@ -101,9 +100,9 @@ fn text(info: &InfoResponse) -> String {
     if let Some(at) = &info.certificate_expires {
         put("Certificate Expires", &rfc3339(Some(at)));
     }
-    text.push_str(" Manager Addresses:\n");
+    text.line(" Manager Addresses:");
     for manager in &info.managers {
-        text.push_str(&format!("  {manager}\n"));
+        text.line(&format!("  {manager}"));
     }
     text
 }

@@ -80,13 +80,17 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
     };
     let answer = daemon.local().init(request).await?.into_inner();
     let token = answer.tokens.unwrap_or_default().worker;
-    output::line(&format!(
-        "Swarm initialized: current node ({}) is now a manager.\n\n\
-         To add a worker to this swarm, run the following command:\n\n    \
-         swarm join --token {token} {}\n\n\
-         To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions.\n",
-        answer.node_id, answer.advertise_addr
-    ))?;
+    let (id, addr) = (answer.node_id, answer.advertise_addr);
+    output::lines([
+        format!("Swarm initialized: current node ({id}) is now a manager.").as_str(),
+        "",
+        "To add a worker to this swarm, run the following command:",
+        "",
+        &format!("    swarm join --token {token} {addr}"),
+        "",
+        "To add a manager to this swarm, run 'swarm join-token manager' and follow the instructions.",
+        "",
+    ])?;
     if flags.autolock {
         super::lock::key(Default::default(), daemon).await?;
     }

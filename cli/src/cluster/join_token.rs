@@ -42,15 +42,16 @@ pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
     if flags.quiet {
         return output::line(&token);
     }
+    let role = &flags.role;
     if flags.rotate {
-        output::line(&format!(
-            "Successfully rotated {} join token.\n",
-            flags.role
-        ))?;
+        output::line(&format!("Successfully rotated {role} join token."))?;
+        output::line("")?;
     }
     let info = daemon.info().await?;
-    output::line(&format!(
-        "To add a {} to this swarm, run the following command:\n\n    swarm join --token {token} {}\n",
-        flags.role, info.advertise_addr
-    ))
+    output::lines([
+        format!("To add a {role} to this swarm, run the following command:").as_str(),
+        "",
+        &format!("    swarm join --token {token} {}", info.advertise_addr),
+        "",
+    ])
 }

@@ -50,12 +50,18 @@ pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
         return output::line(&key);
     }
     if flags.rotate {
-        output::line(
-            "Successfully rotated manager unlock key. A manager that is off or locked now needs the old one once more.\n",
-        )?;
+        output::lines([
+            "Successfully rotated manager unlock key. A manager that is off or locked now needs the old one once more.",
+            "",
+        ])?;
     }
-    output::line(&format!(
-        "To unlock a swarm manager after it restarts, run the `swarm unlock`\ncommand and provide the following key:\n\n    {key}\n\n\
-         Please remember to store this key in a password manager, since without it you\nwill not be able to restart the manager."
-    ))
+    output::lines([
+        "To unlock a swarm manager after it restarts, run the `swarm unlock`",
+        "command and provide the following key:",
+        "",
+        &format!("    {key}"),
+        "",
+        "Please remember to store this key in a password manager, since without it you",
+        "will not be able to restart the manager.",
+    ])
 }

@@ -130,11 +130,10 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     for node in &nodes {
         let staged = rollout.stage(node, &build, &file).await;
         let before = staged.map_err(|failure| {
-            format!(
-                "{}: {}\nNothing was changed.",
-                node.hostname(),
-                text(failure)
-            )
+            Failure::Lines(vec![
+                format!("{}: {}", node.hostname(), text(failure)),
+                "Nothing was changed.".to_owned(),
+            ])
         })?;
         output::line(&format!(
             "{}: {}",

@@ -51,8 +51,8 @@ impl Port {
 }
 
 /// "80/tcp -> 0.0.0.0:8080", or only where one port leads.
-fn mappings(ports: &Value, one: Option<&str>) -> String {
-    let mut lines = String::new();
+fn mappings(ports: &Value, one: Option<&str>) -> output::Text {
+    let mut lines = output::Text::new();
     for (port, bindings) in ports.as_object().into_iter().flatten() {
         let asked = one.map(|one| one == port || format!("{one}/tcp") == *port);
         if asked == Some(false) {
@@ -65,9 +65,9 @@ fn mappings(ports: &Value, one: Option<&str>) -> String {
                 true => format!("[{ip}]:{number}"),
                 false => format!("{ip}:{number}"),
             };
-            lines.push_str(&match one {
-                Some(_) => format!("{address}\n"),
-                None => format!("{port} -> {address}\n"),
+            lines.line(&match one {
+                Some(_) => address,
+                None => format!("{port} -> {address}"),
             });
         }
     }
@@ -110,9 +110,9 @@ pub async fn changes(container: &str, engine: &Engine) -> Result {
             Some(1) => 'A',
             _ => 'D',
         };
-        format!("{kind} {}\n", change["Path"].as_str().unwrap_or_default())
+        format!("{kind} {}", change["Path"].as_str().unwrap_or_default())
     });
-    output::print(&lines.collect::<String>())
+    output::lines(lines)
 }
 
 #[cfg(test)]

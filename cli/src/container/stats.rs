@@ -22,9 +22,6 @@ const COLUMNS: Columns = &[
     ("PIDs", "PIDS"),
 ];
 
-/// To the upper left corner, and nothing below it.
-const CLEAR: &str = "\u{1b}[H\u{1b}[J";
-
 /// Display a live stream of resource usage statistics of the containers of this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Stats {
@@ -78,13 +75,12 @@ impl Stats {
                     Err(failure) => return Err(failure),
                 }
             }
-            let text = list::render(&format, COLUMNS, &rows)?;
-            let clear = if terminal && !self.no_stream {
-                CLEAR
-            } else {
-                ""
+            let mut text = match terminal && !self.no_stream {
+                true => output::Text::clear_screen(),
+                false => output::Text::new(),
             };
-            output::print(&format!("{clear}{text}"))?;
+            text.append(&list::render(&format, COLUMNS, &rows)?);
+            output::print(&text)?;
             if self.no_stream {
                 return Ok(());
             }

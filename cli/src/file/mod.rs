@@ -319,8 +319,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
         }
     }
     if flags.pretty {
-        let shown: Vec<String> = found.iter().map(pretty).collect();
-        output::print(&shown.join("\n"))?;
+        output::print(&output::Text::paragraphs(found.iter().map(pretty)))?;
         return list::finish(&missing);
     }
     let shown: Vec<Value> = (found.iter())
@@ -329,7 +328,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &shown, &missing)
 }
 
-fn pretty(found: &Found) -> String {
+fn pretty(found: &Found) -> output::Text {
     let annotations = found.spec.annotations.clone().unwrap_or_default();
     let meta = found.meta.unwrap_or_default();
     let mut out = Pretty::new();
@@ -338,10 +337,10 @@ fn pretty(found: &Found) -> String {
     out.labels("Labels", &annotations.labels);
     out.put("Created at", &human::rfc3339(meta.created_at.as_ref()));
     out.put("Updated at", &human::rfc3339(meta.updated_at.as_ref()));
+    let mut text = out.done();
     if !found.spec.data.is_empty() {
-        out.head("Data");
-        out.raw(&String::from_utf8_lossy(&found.spec.data));
-        out.raw("\n");
+        let data = String::from_utf8_lossy(&found.spec.data);
+        text.append(&output::Text::document(&format!("Data:\n{data}\n")));
     }
-    out.done()
+    text
 }

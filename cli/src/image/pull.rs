@@ -147,8 +147,7 @@ impl Progress {
         };
         match text {
             Some(text) if self.to_stderr => {
-                use std::io::Write as _;
-                let _ = std::io::stderr().lock().write_all(text.as_bytes());
+                output::eprint(&text);
                 Ok(())
             }
             Some(text) => output::print(&text),
@@ -156,21 +155,22 @@ impl Progress {
         }
     }
 
-    fn text(&mut self, step: &Value) -> Option<String> {
+    fn text(&mut self, step: &Value) -> Option<output::Text> {
+        let one_line = |line: &str| output::Text::from_iter([line]);
         if let Some(text) = step["stream"].as_str() {
-            return Some(text.to_owned());
+            return Some(one_line(text.trim_end_matches('\n')));
         }
         let status = step["status"].as_str().unwrap_or_default();
         let Some(id) = step["id"].as_str() else {
             // What follows stands below.
             self.lines.clear();
-            return Some(format!("{status}\n"));
+            return Some(one_line(status));
         };
         let detail = &step["progressDetail"];
         let done = detail["current"].as_u64();
         if !self.terminal {
             // How far it is changes too often.
-            return done.is_none().then(|| format!("{id}: {status}\n"));
+            return done.is_none().then(|| one_line(&format!("{id}: {status}")));
         }
         let bar = done.map(|done| bar(done, detail["total"].as_u64().unwrap_or_default()));
         let line = format!("{id}: {status} {}", bar.unwrap_or_default());
@@ -178,11 +178,11 @@ impl Progress {
         match self.lines.iter().position(|known| known == id) {
             None => {
                 self.lines.push(id.to_owned());
-                Some(format!("{line}\n"))
+                Some(one_line(line))
             }
             Some(place) => {
                 let up = self.lines.len() - place;
-                Some(format!("\u{1b}[{up}A\u{1b}[2K\r{line}\u{1b}[{up}B\r"))
+                Some(output::Text::overwrite(up, line))
             }
         }
     }

@@ -28,8 +28,10 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
         listen_addr: flags.listen.unwrap_or_default(),
     };
     let opened = local.open_dashboard(request).await?.into_inner();
-    output::print(&format!(
-        "{}\n\nIt logs in once, within ten minutes. Your browser may not know the certificate; its SHA-256 fingerprint is\n{}\n",
-        opened.url, opened.fingerprint
-    ))
+    output::lines([
+        opened.url.as_str(),
+        "",
+        "It logs in once, within ten minutes. Your browser may not know the certificate; its SHA-256 fingerprint is",
+        &opened.fingerprint,
+    ])
 }

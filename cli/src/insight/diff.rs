@@ -7,9 +7,9 @@ use super::show::as_json;
 use crate::container::changes;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
 use crate::output::difference::differences;
 use crate::output::human::{now, parse_time};
+use crate::output::{self, Text};
 
 /// Inspect changes to the files of a container of this node; or, with --from, to everything in the swarm
 #[derive(clap::Args, Debug)]
@@ -78,11 +78,11 @@ fn title(object: &Object) -> String {
 }
 
 /// "+" has come, "-" has gone; below what has changed, how.
-fn text(change: &ObjectChange) -> String {
+fn text(change: &ObjectChange) -> Text {
     let (before, after) = match (&change.before, &change.after) {
-        (None, None) => return String::new(),
-        (None, Some(new)) => return format!("+ {}\n", title(new)),
-        (Some(old), None) => return format!("- {}\n", title(old)),
+        (None, None) => return Text::new(),
+        (None, Some(new)) => return Text::from_iter([format!("+ {}", title(new))]),
+        (Some(old), None) => return Text::from_iter([format!("- {}", title(old))]),
         (Some(before), Some(after)) => (before, after),
     };
     let shown = |object: &Object| {
@@ -95,8 +95,10 @@ fn text(change: &ObjectChange) -> String {
     let mut found = Vec::new();
     differences(&shown(before), &shown(after), "", &mut found);
     if found.is_empty() {
-        return String::new();
+        return Text::new();
     }
-    let lines: String = found.iter().map(|line| format!("    {line}\n")).collect();
-    format!("  {}\n{lines}", title(after))
+    let lines = found.iter().map(|line| format!("    {line}"));
+    std::iter::once(format!("  {}", title(after)))
+        .chain(lines)
+        .collect()
 }

@@ -70,15 +70,10 @@ pub async fn run(flags: Events, by_people: bool, daemon: &Daemon) -> Result {
     };
     let mut events = daemon.insight().events(request).await?.into_inner();
     while let Some(message) = events.message().await? {
-        let lines: String = message
-            .events
-            .iter()
-            .map(|event| match is_json {
-                true => format!("{}\n", as_json(event)),
-                false => format!("{}\n", line(event, by_people)),
-            })
-            .collect();
-        output::print(&lines)?;
+        output::lines(message.events.iter().map(|event| match is_json {
+            true => as_json(event).to_string(),
+            false => line(event, by_people),
+        }))?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use swarm_proto::v1::{GetReportRequest, Report, Severity};
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::output;
+use crate::output::{self, Text};
 
 /// Say what in the swarm needs somebody's attention; the exit status is 2 if something does not work
 #[derive(clap::Args, Debug)]
@@ -65,7 +65,7 @@ fn as_json(report: &Report) -> serde_json::Value {
     })
 }
 
-fn text(report: &Report) -> String {
+fn text(report: &Report) -> Text {
     let count = |number: u32, one: &str| match number {
         1 => format!("1 {one}"),
         _ => format!("{number} {one}s"),
@@ -74,36 +74,40 @@ fn text(report: &Report) -> String {
         "" => "no leader".to_owned(),
         leader => format!("{leader} leads"),
     };
-    let mut text = format!(
-        "{}, {} ({leader}), {}, {} running\n",
+    let mut text = Text::new();
+    text.line(&format!(
+        "{}, {} ({leader}), {}, {} running",
         count(report.nodes, "node"),
         count(report.managers, "manager"),
         count(report.services, "service"),
         count(report.tasks_running, "task"),
-    );
+    ));
     for finding in &report.findings {
         let severity = word(finding.severity());
-        text.push_str(&format!(
-            "\n{severity}  {}: {}\n",
+        text.line("");
+        text.line(&format!(
+            "{severity}  {}: {}",
             finding.subject, finding.text
         ));
         // The same for each: it is said once.
         if !finding.advice.is_empty() && !finding.advice.starts_with(WHY) {
-            text.push_str(&format!("    {}\n", finding.advice));
+            text.line(&format!("    {}", finding.advice));
         }
     }
     if report.findings.is_empty() {
-        text.push_str("All is well.\n");
+        text.line("All is well.");
     } else if (report.findings.iter()).any(|finding| finding.advice.starts_with(WHY)) {
-        text.push_str("\n`swarm why service NAME` says more of each, and what to do.\n\n");
+        text.line("");
+        text.line("`swarm why service NAME` says more of each, and what to do.");
+        text.line("");
     } else {
-        text.push('\n');
+        text.line("");
     }
     let survives = match report.survives_any_node {
         true => "yes".to_owned(),
         false => format!("no, because {}", report.because),
     };
-    text.push_str(&format!("Survives the loss of any one node: {survives}\n"));
+    text.line(&format!("Survives the loss of any one node: {survives}"));
     text
 }
 

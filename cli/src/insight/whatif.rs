@@ -1,15 +1,13 @@
 //! `swarm whatif`
 
-use std::fmt::Write as _;
-
 use swarm_proto::v1::{
     ForecastRequest, ForecastResponse, NewNodes, Resources, ServiceChange, TaskForecast,
 };
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
 use crate::output::human::{parse_cpus, parse_size};
+use crate::output::{self, Text};
 
 /// Processors of a new node if nobody says how many: never too few.
 const MANY_CPUS: i64 = 1_000_000_000_000;
@@ -40,7 +38,10 @@ pub async fn run(flags: Whatif, daemon: &Daemon) -> Result {
     output::print(&text(&answer.into_inner()))?;
     match flags.image.is_empty() {
         true => Ok(()),
-        false => output::line("\nWhether the image is there, and holds, only an update tells."),
+        false => output::lines([
+            "",
+            "Whether the image is there, and holds, only an update tells.",
+        ]),
     }
 }
 
@@ -105,28 +106,30 @@ fn line(task: &TaskForecast) -> String {
     }
 }
 
-fn text(answer: &ForecastResponse) -> String {
-    let mut text = String::new();
-    // Writing to a string cannot fail.
+fn text(answer: &ForecastResponse) -> Text {
+    let mut text = Text::new();
     if !answer.quorum.is_empty() {
-        let _ = writeln!(text, "managers: {}\n", answer.quorum);
+        text.line(&format!("managers: {}", answer.quorum));
+        text.line("");
     }
     for service in &answer.services {
         let (before, after) = (service.running_before, service.running_after);
-        let _ = writeln!(
-            text,
+        text.line(&format!(
             "{}: {after} of its tasks would run, {before} do now",
             service.name
-        );
+        ));
         for task in service.tasks.iter().take(TASKS_SHOWN) {
-            let _ = writeln!(text, "    {}", line(task));
+            text.line(&format!("    {}", line(task)));
         }
         if service.tasks.len() > TASKS_SHOWN {
-            let _ = writeln!(text, "    and {} more", service.tasks.len() - TASKS_SHOWN);
+            text.line(&format!(
+                "    and {} more",
+                service.tasks.len() - TASKS_SHOWN
+            ));
         }
     }
     if text.is_empty() {
-        text.push_str("No task would notice.\n");
+        text.line("No task would notice.");
     }
     text
 }

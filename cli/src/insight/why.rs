@@ -2,10 +2,11 @@
 
 use serde_json::json;
 use swarm_proto::v1::{ExplainRequest, Explanation, ObjectKind};
+use swarm_text::escape;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::output;
+use crate::output::{self, Text};
 
 /// Say why a service, task, node or network is as it is
 #[derive(clap::Args, Debug)]
@@ -54,20 +55,30 @@ fn as_json(told: &Explanation) -> serde_json::Value {
 }
 
 /// The cause; each part below it, with "!" before what is not well; what to do.
-fn text(told: &Explanation) -> String {
-    let width = told.parts.iter().map(|part| part.subject.chars().count());
+fn text(told: &Explanation) -> Text {
+    let width = told
+        .parts
+        .iter()
+        .map(|part| escape(&part.subject).chars().count());
     let width = width.max().unwrap_or(0).min(24);
-    let mut text = format!("{}\n\n", told.summary);
+    let mut text = Text::from_iter([told.summary.as_str(), ""]);
     for part in &told.parts {
         let mark = if part.well { ' ' } else { '!' };
-        text.push_str(&format!("{mark} {:width$}  {}\n", part.subject, part.text));
+        text.line(&format!(
+            "{mark} {:width$}  {}",
+            escape(&part.subject),
+            part.text
+        ));
         for line in &part.lines {
-            text.push_str(&format!("  {:width$}    {line}\n", ""));
+            text.line(&format!("  {:width$}    {line}", ""));
         }
     }
+    if !told.advice.is_empty() {
+        text.line("");
+    }
     for (at, advice) in told.advice.iter().enumerate() {
-        let head = if at == 0 { "\nTo do: " } else { "       " };
-        text.push_str(&format!("{head}{advice}\n"));
+        let head = if at == 0 { "To do: " } else { "       " };
+        text.line(&format!("{head}{advice}"));
     }
     text
 }

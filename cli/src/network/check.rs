@@ -86,13 +86,13 @@ fn word(state: HopState) -> &'static str {
 }
 
 /// The paths come worst first.
-fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
+fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
     let worst = told.paths.first().map(state).unwrap_or_default();
     let hops = told.paths.iter().flat_map(|path| &path.hops);
     let first = hops
         .filter(|hop| hop.state() == worst && worst != HopState::Well)
         .min_by_key(|hop| hop.kind);
-    let mut lines = vec![first.map_or("All is well.".to_owned(), |hop| {
+    let mut lines = first.map_or(vec!["All is well.".to_owned()], |hop| {
         let verdict = if worst == HopState::Broken {
             "Broken"
         } else {
@@ -103,13 +103,11 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
         } else {
             format!(" on {}", hop.node)
         };
-        format!(
-            "{verdict} at {}{place}: {}\nTo do: {}",
-            hop.kind().word(),
-            hop.text,
-            hop.advice
-        )
-    })];
+        vec![
+            format!("{verdict} at {}{place}: {}", hop.kind().word(), hop.text),
+            format!("To do: {}", hop.advice),
+        ]
+    });
     for (at, path) in told.paths.iter().enumerate() {
         let whole = verbose || at < PATHS_SHOWN;
         lines.extend((whole || at == PATHS_SHOWN).then(String::new));
@@ -117,7 +115,7 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
         let width = path
             .hops
             .iter()
-            .map(|hop| hop.node.len())
+            .map(|hop| swarm_text::escape(&hop.node).chars().count())
             .max()
             .unwrap_or(0);
         let shown = path
@@ -129,7 +127,7 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
                 "  {:6}  {:10}  {:width$}  {}",
                 word(hop.state()),
                 hop.kind().word(),
-                hop.node,
+                swarm_text::escape(&hop.node),
                 hop.text
             )
         }));
@@ -140,7 +138,9 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
             told.untried
         ));
     }
-    lines.extend((!told.denials.is_empty()).then(|| "\nDenied by policy:".to_owned()));
+    if !told.denials.is_empty() {
+        lines.extend(["", "Denied by policy:"].map(str::to_owned));
+    }
     let denials = told
         .denials
         .iter()
@@ -151,7 +151,7 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> String {
             denial.count, denial.from, denial.to, denial.port, denial.network
         )
     }));
-    lines.join("\n") + "\n"
+    lines.into_iter().collect()
 }
 
 fn as_json(told: &CheckNetworksResponse) -> Value {

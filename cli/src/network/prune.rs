@@ -50,7 +50,9 @@ pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
         }
     }
     if !removed.is_empty() {
-        output::line(&format!("Deleted Networks:\n{}\n", removed.join("\n")))?;
+        output::line("Deleted Networks:")?;
+        output::lines(removed)?;
+        output::line("")?;
     }
     Ok(())
 }

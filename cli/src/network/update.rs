@@ -60,7 +60,7 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
         .policy()
         .is_some_and(|policy| policy.allow.is_empty())
     {
-        eprintln!("No rule is left: nobody may call anybody. --allow-all opens the network.");
+        output::warn("No rule is left: nobody may call anybody. --allow-all opens the network.");
     }
     // A rule may come before its service, but more often it has a slip in it.
     let mut unknown: BTreeSet<&str> = rules.iter().flat_map(Rule::services).collect();
@@ -81,9 +81,9 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
         });
     }
     for name in unknown {
-        eprintln!(
+        output::warn(&format!(
             "No service {name} is on this network now. Rules go by whole names, as `swarm service ls` has them."
-        );
+        ));
     }
     output::line(&flags.network)
 }

@@ -42,12 +42,11 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         let objects: Vec<_> = found.iter().map(json::node).collect();
         return list::inspected(flags.format.as_deref(), &objects, &missing);
     }
-    let texts: Vec<_> = found.iter().map(pretty).collect();
-    output::print(&texts.join("\n"))?;
+    output::print(&output::Text::paragraphs(found.iter().map(pretty)))?;
     list::finish(&missing)
 }
 
-fn pretty(node: &Node) -> String {
+fn pretty(node: &Node) -> output::Text {
     let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();

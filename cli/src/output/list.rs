@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
+use swarm_text::escape;
 
 use super::template::{LABELS, Template};
-use super::{line, print};
+use super::{Text, print, value};
 use crate::failure::{Failure, Result};
 
 /// How a list is shown.
@@ -80,12 +81,9 @@ pub fn render(
     format: &Format,
     columns: Columns,
     rows: &[Row],
-) -> std::result::Result<String, String> {
+) -> std::result::Result<Text, String> {
     if format.quiet {
-        return Ok(rows
-            .iter()
-            .map(|row| format!("{}\n", row.text("ID")))
-            .collect());
+        return Ok(rows.iter().map(|row| row.text("ID")).collect());
     }
     match format.format.as_deref() {
         None | Some("" | "table") => {
@@ -110,7 +108,7 @@ pub fn render(
         }
         Some("json") => Ok(rows
             .iter()
-            .map(|row| format!("{}\n", Value::Object(row.fields.clone())))
+            .map(|row| Value::Object(row.fields.clone()).to_string())
             .collect()),
         Some(text) => match text.strip_prefix("table ") {
             Some(text) => {
@@ -125,21 +123,30 @@ pub fn render(
                 for row in rows {
                     lines.push(template.render(&row.template_data())?);
                 }
-                let cells = |line: &String| line.split('\t').map(str::to_owned).collect();
-                Ok(table(lines.iter().map(cells).collect()))
+                // The fields are escaped: line feeds and tabs are the template's own.
+                let cells = |line: &str| line.split('\t').map(str::to_owned).collect();
+                let lines = lines.iter().flat_map(|text| text.split('\n'));
+                Ok(table(lines.map(cells).collect()))
             }
             None => {
                 let template = Template::parse(text, true)?;
-                rows.iter()
-                    .map(|row| Ok(format!("{}\n", template.render(&row.template_data())?)))
-                    .collect()
+                let mut text = String::new();
+                for row in rows {
+                    text.push_str(&template.render(&row.template_data())?);
+                    text.push('\n');
+                }
+                Ok(Text::document(&text))
             }
         },
     }
 }
 
 /// Columns aligned to the left, three spaces between them.
-pub fn table(rows: Vec<Vec<String>>) -> String {
+pub fn table(mut rows: Vec<Vec<String>>) -> Text {
+    // Before measuring: an escape is wider than its character.
+    for cell in rows.iter_mut().flatten() {
+        *cell = escape(cell).into_owned();
+    }
     let mut widths: Vec<usize> = Vec::new();
     for row in &rows {
         for (place, cell) in row.iter().enumerate() {
@@ -150,7 +157,7 @@ pub fn table(rows: Vec<Vec<String>>) -> String {
             }
         }
     }
-    let mut text = String::new();
+    let mut text = Text::new();
     for row in &rows {
         let mut line = String::new();
         for (place, cell) in row.iter().enumerate() {
@@ -160,8 +167,7 @@ pub fn table(rows: Vec<Vec<String>>) -> String {
                 line.push_str(&" ".repeat(fill));
             }
         }
-        text.push_str(line.trim_end());
-        text.push('\n');
+        text.line(line.trim_end());
     }
     text
 }
@@ -172,16 +178,16 @@ pub fn inspected(format: Option<&str>, found: &[Value], missing: &[String]) -> R
     match format {
         None | Some("" | "json") => {
             let objects = Value::Array(found.to_vec());
-            line(&if format == Some("json") {
-                objects.to_string()
-            } else {
-                indented(&objects)
-            })?;
+            let json = match format {
+                Some("json") => objects.to_string(),
+                _ => indented(&objects),
+            };
+            print(&Text::document(&format!("{json}\n")))?;
         }
         Some(text) => {
             let template = Template::parse(text, false).map_err(Failure::Plain)?;
             for object in found {
-                line(&template.render(object).map_err(Failure::Plain)?)?;
+                value(&template.render(object).map_err(Failure::Plain)?)?;
             }
         }
     }
@@ -226,7 +232,7 @@ mod tests {
         ]
     }
 
-    fn with(format: &str) -> String {
+    fn with(format: &str) -> Text {
         let format = Format {
             quiet: false,
             format: Some(format.to_owned()),
@@ -256,6 +262,40 @@ mod tests {
             Some(r#"{"ID":"a","Name":"web","Labels":"k=v"}"#)
         );
         assert_eq!(with("{{.Label \"k\"}}"), "v\n\n");
+    }
+
+    #[test]
+    fn a_field_forges_no_row_and_no_column_in_any_format() {
+        let name = "x\ny\tz\u{9b}";
+        let rows = [Row::new([
+            ("ID", "a".to_owned()),
+            ("Name", name.to_owned()),
+        ])];
+        let with = |format: &str| {
+            let format = Format {
+                quiet: false,
+                format: Some(format.to_owned()),
+            };
+            render(&format, COLUMNS, &rows).unwrap()
+        };
+        let shown = r"x\ny\tz\u009b";
+        assert_eq!(with("table"), format!("ID   NAME\na    {shown}\n"));
+        assert_eq!(
+            with("table {{.Name}}\\t{{.ID}}"),
+            format!("NAME            ID\n{shown}   a\n")
+        );
+        for format in [
+            "{{.ID}}\\t{{.Name}}",
+            "{{printf \"%s\\t%s\" .ID (lower .Name)}}",
+            "{{$name := .Name}}{{.ID}}\\t{{$name}}",
+            "{{.ID}}\\t{{with .Name}}{{.}}{{end}}",
+        ] {
+            assert_eq!(with(format), format!("a\t{shown}\n"), "{format}");
+        }
+        for format in ["json", "{{json .}}", "{{. | json}}", "{{print (json .)}}"] {
+            let row: Value = serde_json::from_str(&with(format)).unwrap();
+            assert_eq!(row["Name"], name, "{format}");
+        }
     }
 
     #[test]

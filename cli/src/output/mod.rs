@@ -1,17 +1,27 @@
 //! What people and programs read: tables, templates, JSON in Docker's shape.
+//!
+//! Everything except containers' streams and archives is printed through this module, which escapes
+//! control characters. Output of several lines is a [`Text`], built line by line.
 
 pub mod difference;
 pub mod human;
 pub mod json;
 pub mod list;
 pub mod template;
+mod text;
 
-use std::io::{BufRead as _, ErrorKind, Write as _};
+use std::io::{BufRead as _, ErrorKind, IsTerminal as _, Write as _};
 
 use crate::failure::{Failure, Result};
 
+pub use text::Text;
+
 /// Writes to standard output. A reader that has gone (`| head`) ends the command quietly.
-pub fn print(text: &str) -> Result {
+pub fn print(text: &Text) -> Result {
+    write(text)
+}
+
+fn write(text: &str) -> Result {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -22,19 +32,38 @@ pub fn print(text: &str) -> Result {
 
 /// Writes a line to standard output.
 pub fn line(text: &str) -> Result {
-    print(&format!("{text}\n"))
+    print(&Text::document(&format!("{text}\n")))
 }
 
-/// Writes a line to standard error. Nobody can be told when that fails.
+/// Writes each item as exactly one line to standard output.
+pub fn lines<S: AsRef<str>>(lines: impl IntoIterator<Item = S>) -> Result {
+    print(&lines.into_iter().collect())
+}
+
+/// Writes a value that was selected with `inspect --format`. Scripts get it unchanged; a terminal gets it escaped.
+pub fn value(text: &str) -> Result {
+    let text = format!("{text}\n");
+    match std::io::stdout().is_terminal() {
+        true => print(&Text::document(&text)),
+        false => write(&text),
+    }
+}
+
+/// Writes to standard error. A failure to do so cannot be reported.
+pub fn eprint(text: &Text) {
+    let _ = std::io::stderr().lock().write_all(text.as_bytes());
+}
+
+/// Writes exactly one line to standard error.
 pub fn warn(text: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{text}");
+    eprint(&Text::from_iter([text]));
 }
 
 /// Warns, and asks whether to go on.
 pub fn confirmed(warning: &str) -> Result<bool> {
-    print(&format!(
+    print(&Text::document(&format!(
         "{warning}\nAre you sure you want to continue? [y/N] "
-    ))?;
+    )))?;
     let mut answer = String::new();
     let read = std::io::stdin().lock().read_line(&mut answer);
     Ok(read.is_ok() && answer.trim().eq_ignore_ascii_case("y"))

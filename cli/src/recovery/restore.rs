@@ -59,19 +59,24 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
             "The backup is whole. It has {objects}, and the nodes {nodes}."
         ));
     }
-    output::line(&format!(
-        "Swarm restored with {objects}. This node is its only manager.\n\n\
-         On new nodes, and on those that are left and do not become Ready by themselves, run:\n\n    swarm join --token {} {}\n\n\
-         Then `swarm node promote` some of them, and `swarm rebalance`.",
-        done.token, done.addr
-    ))?;
+    output::lines([
+        format!("Swarm restored with {objects}. This node is its only manager.").as_str(),
+        "",
+        "On new nodes, and on those that are left and do not become Ready by themselves, run:",
+        "",
+        &format!("    swarm join --token {} {}", done.token, done.addr),
+        "",
+        "Then `swarm node promote` some of them, and `swarm rebalance`.",
+    ])?;
     for warning in &done.warnings {
         output::line(warning)?;
     }
     if !nodes.is_empty() {
-        output::line(&format!(
-            "The backup's nodes are awaited for half a minute; then their tasks run elsewhere. Remove those that are gone:\n\n    swarm node rm --force {nodes}"
-        ))?;
+        output::lines([
+            "The backup's nodes are awaited for half a minute; then their tasks run elsewhere. Remove those that are gone:",
+            "",
+            &format!("    swarm node rm --force {nodes}"),
+        ])?;
     }
     Ok(())
 }

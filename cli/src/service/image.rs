@@ -55,7 +55,8 @@ pub async fn pin(
         )
         .into()),
         _ => Ok(Some(format!(
-            "image {} could not be accessed on a registry to record\nits digest. Each node will access {} independently,\npossibly leading to different nodes running different\nversions of the image.\n",
+            "image {} could not be accessed on a registry to record its digest. Each node will access {} independently, \
+             possibly leading to different nodes running different versions of the image.",
             container.image, container.image
         ))),
     }

@@ -84,7 +84,7 @@ fn span(span: Option<&prost_types::Duration>) -> Option<String> {
     Some(show_duration(span))
 }
 
-fn pretty(service: &Service, networks: &[String]) -> String {
+fn pretty(service: &Service, networks: &[String]) -> output::Text {
     let spec = service.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let task = spec.task.clone().unwrap_or_default();
@@ -224,7 +224,7 @@ fn pretty(service: &Service, networks: &[String]) -> String {
         resources(&mut out, "Limits", limits.as_ref());
     }
     if has_pids {
-        out.raw(&format!("  PIDs:\t\t{}\n", wanted.pids_limit));
+        out.indented("\tPIDs", &wanted.pids_limit.to_string());
     }
     if !networks.is_empty() {
         out.put("Networks", &networks.join(" "));
@@ -237,15 +237,13 @@ fn pretty(service: &Service, networks: &[String]) -> String {
     if !ports.is_empty() {
         out.head("Ports");
         for port in ports {
-            out.raw(&format!(
-                " PublishedPort = {}\n  Protocol = {}\n  TargetPort = {}\n  PublishMode = {}\n",
-                port.published_port,
-                port.protocol().word(),
-                port.target_port,
-                json::publish_mode(port.publish_mode())
-            ));
+            out.line(&format!(" PublishedPort = {}", port.published_port));
+            out.line(&format!("  Protocol = {}", port.protocol().word()));
+            out.line(&format!("  TargetPort = {}", port.target_port));
+            let mode = json::publish_mode(port.publish_mode());
+            out.line(&format!("  PublishMode = {mode}"));
             if !port.address.is_empty() {
-                out.raw(&format!("  Address = {}\n", port.address));
+                out.line(&format!("  Address = {}", port.address));
             }
         }
     }
@@ -285,18 +283,16 @@ fn health_check(out: &mut Pretty, health: &HealthConfig) {
     let time = |time: &Option<prost_types::Duration>| {
         span(time.as_ref()).unwrap_or_else(|| "0s".to_owned())
     };
-    out.raw(&format!(
-        " Healthcheck:\n  Interval = {}\n  Retries = {}\n  StartPeriod =\t{}\n  Timeout =\t{}\n",
-        time(&health.interval),
-        health.retries,
-        time(&health.start_period),
-        time(&health.timeout)
-    ));
+    out.line(" Healthcheck:");
+    out.line(&format!("  Interval = {}", time(&health.interval)));
+    out.line(&format!("  Retries = {}", health.retries));
+    out.tabbed(&["  StartPeriod =", &time(&health.start_period)]);
+    out.tabbed(&["  Timeout =", &time(&health.timeout)]);
     if !health.test.is_empty() {
-        out.raw("  Tests:\n");
+        out.line("  Tests:");
     }
     for test in &health.test {
-        out.raw(&format!("\t Test = {test}\n"));
+        out.tabbed(&["", &format!(" Test = {test}")]);
     }
 }
 
@@ -327,14 +323,11 @@ fn update_config(out: &mut Pretty, name: &str, config: &UpdateConfig) {
 
 fn resources(out: &mut Pretty, name: &str, resources: Option<&Resources>) {
     let Some(resources) = resources else { return };
-    out.raw(&format!(" {name}:\n"));
+    out.line(&format!(" {name}:"));
     if resources.nano_cpus > 0 {
-        out.raw(&format!("  CPU:\t\t{}\n", resources.nano_cpus as f64 / 1e9));
+        out.indented("\tCPU", &(resources.nano_cpus as f64 / 1e9).to_string());
     }
     if resources.memory_bytes > 0 {
-        out.raw(&format!(
-            "  Memory:\t{}\n",
-            show_size(resources.memory_bytes)
-        ));
+        out.indented("\tMemory", &show_size(resources.memory_bytes));
     }
 }

@@ -125,10 +125,10 @@ impl<'a> Names<'a> {
         }
         if !self.flags.raw {
             let name = self.task(&details).await;
-            shown.extend_from_slice(format!("{name}    | ").as_bytes());
+            shown.extend_from_slice(format!("{}    | ", swarm_text::escape(&name)).as_bytes());
         }
         if self.flags.details {
-            shown.extend_from_slice(format!("{details} ").as_bytes());
+            shown.extend_from_slice(format!("{} ", swarm_text::escape(&details)).as_bytes());
         }
         shown.extend_from_slice(text);
         shown

@@ -411,6 +411,8 @@ impl Screen {
         if self.quiet {
             return Ok(());
         }
+        // Before it is cut to the width of the terminal.
+        let text = &*swarm_text::escape(text);
         let place = self.drawn.iter().position(|(known, _)| known == name);
         if let Some(place) = place
             && self.drawn[place].1 == text
@@ -426,10 +428,7 @@ impl Screen {
             (Some(width), None) => output::line(&cut(text, width))?,
             (Some(width), Some(place)) => {
                 let up = self.drawn.len() - place;
-                output::print(&format!(
-                    "\x1b[{up}A\x1b[2K\r{}\r\x1b[{up}B",
-                    cut(text, width)
-                ))?;
+                output::print(&output::Text::overwrite(up, &cut(text, width)))?;
             }
         }
         match place {

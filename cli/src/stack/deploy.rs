@@ -108,13 +108,12 @@ impl Files {
 }
 
 fn told(problems: &[compose::Problem]) -> Failure {
-    let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
-    Failure::Plain(lines.join("\n"))
+    Failure::Lines(problems.iter().map(ToString::to_string).collect())
 }
 
 /// Prints the files as one.
 pub fn config(flags: &Config) -> Result {
-    output::print(&flags.files.load(compose::merged)?)
+    output::print(&output::Text::document(&flags.files.load(compose::merged)?))
 }
 
 /// Reads the files, and lets the managers make the cluster so.

@@ -165,6 +165,7 @@ pub fn answer(
             None if failed.is_empty() => None,
             None => {
                 let text = format!("{doing} has failed on {}", failed.join("; "));
+                let text = swarm_text::escape(&text);
                 Some(json!({"errorDetail": {"message": text}, "error": text}))
             }
         };

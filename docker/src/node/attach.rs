@@ -333,7 +333,8 @@ pub async fn exec_start(mut call: Call) -> Reply {
                 Ok(session) => pass(client, session, streams).await,
                 // Clients have the headers already: they show what comes, and ask for the exit code.
                 Err(error) => {
-                    let text = Bytes::from(format!("{error}\r\n"));
+                    let text =
+                        Bytes::from(format!("{}\r\n", swarm_text::escape(&error.to_string())));
                     let written = match streams.tty {
                         true => text,
                         false => frame(Channel::Stdout, &text),

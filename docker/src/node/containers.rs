@@ -427,7 +427,9 @@ pub async fn wait(call: Call) -> Reply {
     let told = ended.map(|ended| {
         let mut told = match ended.error.as_str() {
             "" => json!({"StatusCode": ended.code}),
-            error => json!({"StatusCode": ended.code, "Error": {"Message": error}}),
+            error => {
+                json!({"StatusCode": ended.code, "Error": {"Message": swarm_text::escape(error)}})
+            }
         }
         .to_string();
         told.push('\n');

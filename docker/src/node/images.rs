@@ -267,7 +267,7 @@ fn lines(progress: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send 
             Ok(progress) => step(&progress),
             // The status of the answer was sent long ago: clients look for this.
             Err(error) => {
-                let text = Refusal::from(error).message;
+                let text = swarm_text::escape(&Refusal::from(error).message).into_owned();
                 json!({"errorDetail": {"message": text}, "error": text})
             }
         };

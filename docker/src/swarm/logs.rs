@@ -261,7 +261,7 @@ fn remark(text: &str) -> LogLine {
             seconds: now.as_second(),
             nanos: now.subsec_nanosecond(),
         }),
-        data: format!("{text}\n").into(),
+        data: format!("{}\n", swarm_text::escape(text)).into(),
     }
 }
 

@@ -112,7 +112,7 @@ fn shown(node: &Node, cluster: &Cluster) -> Value {
             "Status",
             Fields::new()
                 .put("State", state_word(status.state()))
-                .some("Message", status.message)
+                .some("Message", &*swarm_text::escape(&status.message))
                 .put("Addr", status.addr),
         )
         .maybe("ManagerStatus", manager)

@@ -111,7 +111,12 @@ pub async fn create(mut call: Call) -> Reply {
         Ok(made) => made.into_inner(),
         Err(status) => return Err(not_written(&call, &networks, status).await),
     };
-    let warnings = (!made.warnings.is_empty()).then_some(made.warnings);
+    let warnings: Vec<_> = made
+        .warnings
+        .iter()
+        .map(|text| swarm_text::escape(text))
+        .collect();
+    let warnings = (!warnings.is_empty()).then_some(warnings);
     let id = made.service.unwrap_or_default().id;
     Ok(json(
         StatusCode::CREATED,

@@ -13,6 +13,7 @@ use swarm_proto::v1::{
     service_mode,
 };
 use swarm_proto::{defaults, task_state};
+use swarm_text::escape;
 
 use super::extra;
 use crate::fields::{Fields, nanos, span, time};
@@ -51,7 +52,7 @@ pub fn service(service: &Service) -> Value {
                 "CompletedAt",
                 update.completed_at.as_ref().map(|at| time(Some(at))),
             )
-            .some("Message", update.message.as_str())
+            .some("Message", &*escape(&update.message))
     });
     let status = service.status.as_ref().map(|status| {
         json!({
@@ -504,8 +505,8 @@ fn task_status(id: &str, status: &TaskStatus) -> Value {
     Fields::new()
         .put("Timestamp", time(status.timestamp.as_ref()))
         .put("State", task_state::name(status.state()))
-        .some("Message", status.message.as_str())
-        .some("Err", error(status))
+        .some("Message", &*escape(&status.message))
+        .some("Err", &*escape(error(status)))
         .maybe("ContainerStatus", container)
         .put(
             "PortStatus",

@@ -6,6 +6,7 @@ mod functions;
 mod parse;
 
 use serde_json::Value;
+use swarm_text::escape;
 
 use functions::{call, show, truth};
 
@@ -13,7 +14,7 @@ use functions::{call, show, truth};
 #[derive(Debug)]
 pub struct Template {
     nodes: Vec<Node>,
-    strict: bool,
+    for_list: bool,
 }
 
 #[derive(Debug)]
@@ -56,12 +57,12 @@ struct Scope {
 }
 
 impl Template {
-    /// Reads a template. `strict`: a field that is not there is an error, as in lists; otherwise
-    /// it shows as `<no value>`, as in `inspect`.
-    pub fn parse(text: &str, strict: bool) -> Result<Self, String> {
+    /// Parses a template. In one `for_list`, a missing field is an error and the fields that are shown
+    /// are escaped. Otherwise, as in `inspect`, it shows as `<no value>` and fields are unchanged.
+    pub fn parse(text: &str, for_list: bool) -> Result<Self, String> {
         Ok(Self {
             nodes: parse::template(text)?,
-            strict,
+            for_list,
         })
     }
 
@@ -96,7 +97,7 @@ impl Template {
             match node {
                 Node::Text(text) => scope.out.push_str(text),
                 Node::Show(pipeline) => {
-                    let text = show(&self.value(pipeline, dot, scope)?);
+                    let text = show(&self.evaluate(pipeline, dot, scope, self.for_list)?);
                     scope.out.push_str(&text);
                 }
                 Node::Set(name, pipeline) => {
@@ -170,14 +171,30 @@ impl Template {
     }
 
     fn value(&self, pipeline: &Pipeline, dot: &Value, scope: &Scope) -> Result<Value, String> {
+        self.evaluate(pipeline, dot, scope, false)
+    }
+
+    /// With `escaping`, the data is escaped as it is read, so the template's own tabs and line feeds stay.
+    fn evaluate(
+        &self,
+        pipeline: &Pipeline,
+        dot: &Value,
+        scope: &Scope,
+        escaping: bool,
+    ) -> Result<Value, String> {
+        // What goes into `json` is not escaped: JSON values pass unchanged.
+        let last_json = pipeline.iter().rposition(
+            |command| matches!(command.first(), Some(Part::Function(name)) if name == "json"),
+        );
         let mut piped: Option<Value> = None;
-        for command in pipeline {
+        for (place, command) in pipeline.iter().enumerate() {
+            let escaping = escaping && last_json.is_none_or(|json| place > json);
             let (first, args) = command
                 .split_first()
                 .ok_or("template parsing error: missing value for command")?;
             let mut values = args
                 .iter()
-                .map(|part| self.part(part, dot, scope))
+                .map(|part| self.part(part, dot, scope, escaping))
                 .collect::<Result<Vec<_>, _>>()?;
             values.extend(piped.take());
             piped = Some(match first {
@@ -187,28 +204,35 @@ impl Template {
                     dot.get(LABELS)
                         .or_else(|| dot.get("Labels"))
                         .and_then(|labels| labels.get(&key))
-                        .cloned()
-                        .unwrap_or_else(|| "".into())
+                        .map_or_else(|| "".into(), |label| escaped_if(escaping, label.clone()))
                 }
-                other if values.is_empty() => self.part(other, dot, scope)?,
+                other if values.is_empty() => self.part(other, dot, scope, escaping)?,
                 _ => return Err("template: can't give argument to non-function".to_owned()),
             });
         }
         Ok(piped.unwrap_or(Value::Null))
     }
 
-    fn part(&self, part: &Part, dot: &Value, scope: &Scope) -> Result<Value, String> {
+    fn part(
+        &self,
+        part: &Part,
+        dot: &Value,
+        scope: &Scope,
+        escaping: bool,
+    ) -> Result<Value, String> {
         match part {
             Part::Is(value) => Ok(value.clone()),
             Part::Function(name) => call(name, &[]),
-            Part::Field(path) => self.field(dot, path),
-            Part::Group(pipeline, path) => self.field(&self.value(pipeline, dot, scope)?, path),
+            Part::Field(path) => Ok(escaped_if(escaping, self.field(dot, path)?)),
+            Part::Group(pipeline, path) => {
+                self.field(&self.evaluate(pipeline, dot, scope, escaping)?, path)
+            }
             Part::Variable(name, path) => {
                 let known = scope.variables.iter().rev().find(|(is, _)| is == name);
                 let (_, value) = known.ok_or_else(|| {
                     format!("template parsing error: undefined variable \"${name}\"")
                 })?;
-                self.field(value, path)
+                Ok(escaped_if(escaping, self.field(value, path)?))
             }
         }
     }
@@ -218,7 +242,7 @@ impl Template {
         for field in path {
             value = match value.get(field) {
                 Some(value) => value,
-                None if self.strict => {
+                None if self.for_list => {
                     return Err(format!(
                         "template: :1: executing \"\" at <.{}>: can't evaluate field {field}",
                         path.join(".")
@@ -232,6 +256,20 @@ impl Template {
             fields.remove(LABELS);
         }
         Ok(value)
+    }
+}
+
+/// Escapes every string and key of a value.
+fn escaped_if(escaping: bool, value: Value) -> Value {
+    let escaped = |value| escaped_if(true, value);
+    match value {
+        Value::String(text) if escaping => escape(&text).into(),
+        Value::Array(items) if escaping => items.into_iter().map(escaped).collect(),
+        Value::Object(map) if escaping => map
+            .into_iter()
+            .map(|(key, value)| (escape(&key).into_owned(), escaped(value)))
+            .collect(),
+        other => other,
     }
 }
 
