@@ -123,7 +123,12 @@ impl LoopContext {
 
     /// Commits groups in transactions that are as large as allowed. A group is cut only if it is too large
     /// for one, and one that is refused does not hold up the others.
-    pub async fn propose_groups(&self, groups: Vec<ActionGroup>) -> Proposed {
+    pub async fn propose_groups(&self, mut groups: Vec<ActionGroup>) -> Proposed {
+        // Before packing, because it makes actions larger.
+        let store = self.consensus.store();
+        store
+            .state()
+            .complete_task_updates(groups.iter_mut().flatten());
         let mut outcome = Proposed::default();
         let mut batches = futures::stream::iter(pack(groups))
             .map(|batch| self.propose_batch(batch))

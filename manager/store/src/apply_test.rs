@@ -586,7 +586,7 @@ fn a_snapshot_that_is_newer_or_damaged_is_refused_with_a_sentence() {
     let error = State::decode(&newer[..]).expect_err("newer").to_string();
     assert_eq!(
         error,
-        "the snapshot has format 4, and this version of swarm reads format 3"
+        "the snapshot has format 4, and this version of swarm reads formats 1 to 3: upgrade this manager"
     );
 }
 

@@ -28,6 +28,7 @@ pub mod state;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod unversioned;
 
 pub use consensus::{Consensus, Leadership, Member, MembershipError, ProposeError, ReadError};
 pub use kinds::{ResolveError, files_of, uses};

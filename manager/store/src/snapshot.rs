@@ -4,6 +4,8 @@
 //! free addresses are rebuilt on reading, which also checks that nothing is
 //! held twice.
 
+mod numeric_cursors;
+
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 
@@ -27,6 +29,8 @@ use crate::state::State;
 /// Version of the records. One more when a reader of the version before would misread them; what it would only not know
 /// has a feature level instead.
 const FORMAT: u32 = 3;
+/// Format of the first release: the last with [`numeric_cursors`]. Format 1 is the same without shared specs.
+const UNVERSIONED_FORMAT: u32 = 2;
 /// Bytes that are encoded or decoded in one go (and the record that has the last of them).
 const PIECE: usize = 256 << 10;
 /// Threads that decode, at most: one puts together what a few decode.
@@ -61,7 +65,9 @@ pub enum DecodeError {
         needed: u32,
     },
     /// Another version of swarm has written it.
-    #[error("the snapshot has format {found}, and this version of swarm reads format {FORMAT}")]
+    #[error(
+        "the snapshot has format {found}, and this version of swarm reads formats 1 to {FORMAT}: upgrade this manager"
+    )]
     Format {
         /// As written.
         found: u32,
@@ -81,8 +87,13 @@ impl State {
     /// The same bytes, one piece of whole records after the other: a state of a million tasks has hundreds of
     /// megabytes, which are never in memory at once. Takes a microsecond or two for each object.
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
-        let mut encoder = Encoder::default();
-        let mut items = self.items();
+        // The leader sends its snapshot to followers as it is stored.
+        let format = match self.has_unversioned_manager() {
+            true => UNVERSIONED_FORMAT,
+            false => FORMAT,
+        };
+        let mut encoder = Encoder::new(format);
+        let mut items = self.items(format);
         let mut ended = false;
         std::iter::from_fn(move || {
             while encoder.bytes.len() < PIECE && !ended {
@@ -99,9 +110,9 @@ impl State {
     }
 
     /// All that is written, in order, but the end.
-    fn items(&self) -> impl Iterator<Item = Item> + Send {
+    fn items(&self, format: u32) -> impl Iterator<Item = Item> + Send {
         let header = SnapshotHeader {
-            format: FORMAT,
+            format,
             index: self.index,
             term: self.term,
             turns: self.ipam.next_turn(),
@@ -167,13 +178,17 @@ impl State {
         let first = open(first)?;
         // Whether this build can read it comes before anything else.
         let (header, rest) = split_record(first.as_ref())?;
-        let mut restoring = Restoring::new(read_record(header)?)?;
-        restoring.take(records(rest)?)?;
+        let Record::Header(header) = read_record(header, FORMAT)? else {
+            return Err(damaged("it does not begin with a header"));
+        };
+        let format = header.format;
+        let mut restoring = Restoring::new(header)?;
+        restoring.take(records(rest, format)?)?;
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = threads.min(THREADS_MAX).min(pieces.len());
         if threads < 2 {
             for piece in pieces {
-                restoring.take(records(open(piece)?.as_ref())?)?;
+                restoring.take(records(open(piece)?.as_ref(), format)?)?;
             }
             return restoring.finish();
         }
@@ -181,7 +196,7 @@ impl State {
             let workers = (0..threads).map(|worker| {
                 let (decoded, taken) = sync_channel(AHEAD);
                 let mut mine = pieces.iter().skip(worker).step_by(threads);
-                let read = |piece| records(open(piece)?.as_ref());
+                let read = |piece| records(open(piece)?.as_ref(), format);
                 // Once one is damaged nobody takes the others.
                 scope.spawn(move || mine.try_for_each(|piece| decoded.send(read(piece))));
                 taken
@@ -254,11 +269,8 @@ struct Restoring {
 
 impl Restoring {
     /// Begins with the header.
-    fn new(first: Record) -> Result<Self, DecodeError> {
-        let Record::Header(header) = first else {
-            return Err(damaged("it does not begin with a header"));
-        };
-        if header.format != FORMAT {
+    fn new(header: SnapshotHeader) -> Result<Self, DecodeError> {
+        if !(1..=FORMAT).contains(&header.format) {
             return Err(DecodeError::Format {
                 found: header.format,
             });
@@ -403,20 +415,25 @@ pub fn split(bytes: &[u8]) -> Result<Vec<&[u8]>, DecodeError> {
 }
 
 /// All records of a piece.
-fn records(mut piece: &[u8]) -> Result<Vec<Record>, DecodeError> {
+fn records(mut piece: &[u8], format: u32) -> Result<Vec<Record>, DecodeError> {
     let mut records = Vec::new();
     while !piece.is_empty() {
         let (record, rest) = split_record(piece)?;
-        records.push(read_record(record)?);
+        records.push(read_record(record, format)?);
         piece = rest;
     }
     Ok(records)
 }
 
-fn read_record(record: &[u8]) -> Result<Record, DecodeError> {
+fn read_record(record: &[u8], format: u32) -> Result<Record, DecodeError> {
     use snapshot_record::Record as Read;
-    let record = SnapshotRecord::decode(record);
-    let record = record.map_err(|error| DecodeError::Damaged(error.to_string()))?;
+    let malformed = |error: prost::DecodeError| DecodeError::Damaged(error.to_string());
+    if format <= UNVERSIONED_FORMAT
+        && let Some(cursors) = numeric_cursors::decode(record).map_err(malformed)?
+    {
+        return Ok(Record::Cursors(cursors));
+    }
+    let record = SnapshotRecord::decode(record).map_err(malformed)?;
     let spec = SnapshotSpec::try_from(record.spec);
     let spec = spec.map_err(|_| damaged("a task has a spec of an unknown kind"))?;
     Ok(match record.record {
@@ -461,8 +478,8 @@ enum Item {
 }
 
 /// Writes records, each behind its length.
-#[derive(Default)]
 struct Encoder {
+    format: u32,
     /// The piece that is being written.
     bytes: Vec<u8>,
     /// But header and end.
@@ -470,6 +487,14 @@ struct Encoder {
 }
 
 impl Encoder {
+    fn new(format: u32) -> Self {
+        Self {
+            format,
+            bytes: Vec::new(),
+            records: 0,
+        }
+    }
+
     /// The piece, if there is anything in it.
     fn take(&mut self) -> Option<Vec<u8>> {
         let next = Vec::with_capacity(self.bytes.len());
@@ -485,6 +510,9 @@ impl Encoder {
             Item::Header(header) => self.put_record(Record::Header(header)),
             Item::Object(AnyObject::Task(task), found) => self.put_task(&task, found),
             Item::Object(object, _) => self.put_object(&object),
+            Item::Cursors(cursors) if self.format <= UNVERSIONED_FORMAT => {
+                self.bytes.extend(numeric_cursors::encode(cursors));
+            }
             Item::Cursors(cursors) => self.put_record(Record::Cursors(cursors)),
             Item::Waiter(waiter) => self.put_record(Record::Waiter(waiter)),
             Item::End => self.put_record(Record::End(SnapshotEnd {
@@ -563,6 +591,24 @@ mod tests {
     use super::*;
     use crate::Consensus as _;
     use crate::testing::{LocalConsensus, cluster, create, network, node, service, task};
+    use crate::unversioned::tests::cluster_of_level;
+
+    /// Offset of the format: after the record's length, the header's tag and length, and the field's tag.
+    const FORMAT_AT: usize = 4;
+
+    #[test]
+    fn a_manager_of_the_first_release_gets_format_two_and_formats_one_and_two_are_read() {
+        let state = cluster_of_level(0);
+        let mut bytes = state.encode();
+        assert_eq!(bytes[FORMAT_AT], 2);
+        // As that release encodes the cursor 10.0.0.4 of network "n": a packed, little-endian fixed32.
+        let cursors = b"\x0b\x1a\x09\x0a\x01n\x12\x04\x04\x00\x00\x0a";
+        assert!(bytes.windows(cursors.len()).any(|part| part == cursors));
+        assert_eq!(State::decode(&bytes).unwrap(), state);
+        bytes[FORMAT_AT] = 1;
+        assert_eq!(State::decode(&bytes).unwrap(), state);
+        assert_eq!(cluster_of_level(LEVEL).encode()[FORMAT_AT], 3);
+    }
 
     #[test]
     fn a_state_that_only_newer_builds_know_is_refused() {

@@ -10,6 +10,7 @@ use swarm_proto::{KINDS, NetworkId, NodeId, ServiceId, TaskId};
 use crate::allocator::{Ipam, Slot};
 use crate::draft::ports::Ports;
 use crate::objects::{AnyObject, Event, Objects, Table};
+use crate::unversioned::is_unversioned;
 
 /// The replicated state after one log entry. Cloning is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -78,7 +79,7 @@ impl State {
     #[must_use]
     pub fn node_older_than(&self, level: u32) -> Option<&NodeDescription> {
         let mut described = self.nodes().filter_map(|node| node.description.as_ref());
-        described.find(|known| (1..level).contains(&known.feature_level))
+        described.find(|known| reported_level(known).is_some_and(|has| has < level))
     }
 
     /// The feature level of the oldest manager.
@@ -166,8 +167,15 @@ impl State {
 
 /// The feature level of a manager; `None` for a worker, and while the node has not said it yet.
 fn level_of(node: &Node) -> Option<u32> {
-    let level = node.description.as_ref()?.feature_level;
-    (node.role() == NodeRole::Manager && level > 0).then_some(level)
+    reported_level(node.description.as_ref()?).filter(|_| node.role() == NodeRole::Manager)
+}
+
+/// The feature level of a node, with the first release as level 1; `None` until its agent has registered.
+fn reported_level(description: &NodeDescription) -> Option<u32> {
+    match description.feature_level {
+        0 => is_unversioned(description).then_some(1),
+        level => Some(level),
+    }
 }
 
 #[cfg(test)]

@@ -290,10 +290,12 @@ fn user_of(state: &State, id: &str) -> Option<String> {
         let name = state.service(id).map_or(id.as_str(), |found| found.name());
         format!("service {name}")
     });
+    let counts_ending_tasks = state.has_unversioned_manager();
     let stays = |task: &&Arc<Task>| {
         let service = task.service_id.as_str();
-        task.desired_state <= TaskState::Running as i32
-            && (service.is_empty() || state.service(service).is_some())
+        counts_ending_tasks
+            || (task.desired_state <= TaskState::Running as i32
+                && (service.is_empty() || state.service(service).is_some()))
     };
     let waiting = || {
         let mut waiters = state.ipam.waiting().map(|(who, _, _)| who);

@@ -32,7 +32,8 @@ impl Kind for Node {
             let message = format!("the raft ID of node {} is given by the cluster", self.id);
             return Err(refuse(Code::Invalid, message));
         }
-        self.role_since = match self.role == old.role {
+        let keeps_certificates = self.role == old.role || draft.state.has_unversioned_manager();
+        self.role_since = match keeps_certificates {
             true => old.role_since,
             false => draft.index(),
         };
