@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use libcontainer::oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::entry::Aside;
 use crate::owner::Owner;
@@ -115,10 +117,40 @@ pub(crate) mod names {
     pub const EXE: &str = "exe";
 }
 
+/// Reads the record of the container in `dir`, whichever release created it.
 pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
-    let bytes =
-        fs::read(dir.join(names::CONFIG)).map_err(|err| format!("read shim.json: {err}"))?;
-    serde_json::from_slice(&bytes).map_err(|err| format!("read shim.json: {err}"))
+    let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
+    if config.engine.is_none() && config.aside.is_none() {
+        // Only `exec` needs it. The rest of the record still protects the image and names the stop signal.
+        config.aside = migrate_aside(dir)
+            .inspect_err(
+                |err| tracing::warn!(dir = %dir.display(), %err, "incomplete container record"),
+            )
+            .ok();
+    }
+    Ok(config)
+}
+
+/// Builds the [`Aside`] of a container of the first release, which stored the capabilities at the top level of
+/// `shim.json` and left the rest in the OCI configuration.
+fn migrate_aside(dir: &Path) -> Result<Aside, String> {
+    #[derive(Deserialize)]
+    struct FirstRelease {
+        capabilities: LinuxCapabilities,
+    }
+    // Not those of the OCI configuration: it adds CAP_SYS_ADMIN, which the container's processes do not keep.
+    let FirstRelease { capabilities } = read_json(dir, names::CONFIG)?;
+    let spec: Value = read_json(dir, "config.json")?;
+    Ok(Aside {
+        capabilities,
+        dir: spec["process"]["cwd"].as_str().unwrap_or("/").into(),
+        read_only: spec["root"]["readonly"] == true,
+    })
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(dir: &Path, name: &str) -> Result<T, String> {
+    let bytes = fs::read(dir.join(name)).map_err(|err| format!("read {name}: {err}"))?;
+    serde_json::from_slice(&bytes).map_err(|err| format!("read {name}: {err}"))
 }
 
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
@@ -146,4 +178,39 @@ pub(crate) fn read_exit(dir: &Path) -> Option<Exit> {
         code: code.parse().ok()?,
         oom_killed: oom == "1",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_of_the_first_release_keeps_its_capabilities_and_working_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let kept = json!({ "bounding": ["CAP_KILL"], "effective": ["CAP_KILL"] });
+        let record = json!({
+            "id": "t", "run_dir": "/run/t", "layers_dir": "/layers", "layers": ["a"], "engine": null,
+            "engine_root": "/run/engine", "cgroup": "/swarm/t", "tty": false, "init": false,
+            "user": { "user": "", "groups": [] }, "capabilities": kept, "stop_signal": 3,
+            "log_max_bytes": 65536, "log_max_files": 5, "image_config": "sha256:c", "diff_ids": ["sha256:a"],
+        });
+        write_json(&dir.path().join(names::CONFIG), &record).unwrap();
+        let damaged = load(dir.path()).unwrap();
+        assert!(damaged.aside.is_none() && damaged.stop_signal == 3);
+
+        let spec = json!({
+            "root": { "readonly": true },
+            "process": { "cwd": "/srv", "capabilities": { "bounding": ["CAP_KILL", "CAP_SYS_ADMIN"] } },
+        });
+        write_json(&dir.path().join("config.json"), &spec).unwrap();
+        let aside = load(dir.path()).unwrap().aside.unwrap();
+        assert_eq!(
+            aside.capabilities,
+            LinuxCapabilities::deserialize(&kept).unwrap()
+        );
+        assert_eq!(aside.dir, Path::new("/srv"));
+        assert!(aside.read_only);
+    }
 }
