@@ -27,10 +27,21 @@ pub(crate) const DRAIN_EXPLAINED: Duration = Duration::from_millis(500);
 pub(crate) const CALLER_IDLE: Duration = Duration::from_secs(5);
 /// Between two looks at connections that are hardly used, at least.
 pub(crate) const IDLE_LOOK: Duration = Duration::from_millis(100);
-/// For a moment in which no caller awaits an answer, after the grace period. Longer: a slow answer delays the end.
+/// After the grace period, for every active client to have its response held. Longer: one slow request delays the held
+/// responses of the other clients.
 pub(crate) const QUIET_MAX: Duration = Duration::from_secs(1);
-/// Between two looks for such a moment. Longer: busy callers are cut off in the middle.
-pub(crate) const QUIET_LOOK: Duration = Duration::from_millis(2);
+/// A client that has sent nothing for this long is not expected to send a request while its container stops. Longer: the
+/// held responses of faster clients wait for it.
+pub(crate) const CLIENT_PAUSE: Duration = Duration::from_millis(500);
+/// For the application to get its stop signal and close the connections whose responses are held. Longer than
+/// [`QUIET_MAX`]. TCP retries a held segment after 0.2, 0.6, 1.4 and 3 s, so a longer time doubles the delay where the
+/// application keeps its connections open.
+pub(crate) const RESPONSE_HOLD: Duration = Duration::from_millis(1200);
+/// For clients to receive what an exited container has left in its sockets. Longer: a client that does not read delays
+/// the replacement task.
+pub(crate) const FLUSH_MAX: Duration = Duration::from_secs(5);
+/// Between two listings of a sandbox's sockets during these waits.
+pub(crate) const SOCKET_POLL: Duration = Duration::from_millis(10);
 /// For steps that touch the kernel when the agent stops. The next start finishes what was cut off.
 pub(crate) const FINISH_MAX: Duration = Duration::from_secs(5);
 /// Between two checks of a container that has not been healthy yet, unless its interval is shorter: Docker's. Longer: so

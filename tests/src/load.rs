@@ -254,23 +254,46 @@ type Called = (usize, Vec<String>);
 /// Between two requests of one caller.
 const PACE: Duration = Duration::from_millis(20);
 
+/// How a client uses its connections.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Client {
+    /// One connection for each request.
+    OneShot,
+    /// Reuses its connection unless the server has closed it.
+    KeepAlive,
+    /// The same over a slow path: each request is in transit for [`PACE`], so a FIN nearly always crosses one.
+    Distant,
+}
+
 impl Callers {
     /// One of each kind for each door ("address:port").
     ///
     /// # Errors
     /// The lab is not up.
     pub fn start(cluster: &Cluster, doors: &[String]) -> Result<Self> {
+        Self::of(cluster, doors, [Client::KeepAlive, Client::OneShot])
+    }
+
+    /// Two keep-alive clients for each "address:port" that always have a request in transit or in progress.
+    ///
+    /// # Errors
+    /// The lab is not up.
+    pub fn distant(cluster: &Cluster, doors: &[String]) -> Result<Self> {
+        Self::of(cluster, doors, [Client::Distant; 2])
+    }
+
+    fn of(cluster: &Cluster, doors: &[String], clients: [Client; 2]) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let pulse = Pulse::default();
         let mut threads = Vec::new();
-        for (door, keeps) in doors.iter().flat_map(|door| [(door, true), (door, false)]) {
+        for (door, client) in doors.iter().flat_map(|door| clients.map(|it| (door, it))) {
             let (netns, stop, pulse) = (cluster.switch_netns()?, stop.clone(), pulse.clone());
             let door = door.parse()?;
             threads.push(std::thread::spawn(move || {
                 if let Err(error) = nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET) {
                     return (0, vec![format!("entering the switch: {error}")]);
                 }
-                call(door, keeps, &stop, &pulse)
+                call(door, client, &stop, &pulse)
             }));
         }
         let pulse = std::thread::spawn({
@@ -304,13 +327,19 @@ impl Callers {
     }
 }
 
-fn call(door: std::net::SocketAddr, keeps: bool, stop: &AtomicBool, pulse: &Pulse) -> Called {
+fn call(door: std::net::SocketAddr, client: Client, stop: &AtomicBool, pulse: &Pulse) -> Called {
+    let keeps = client != Client::OneShot;
+    let (transit, pause) = match client {
+        Client::Distant => (PACE, Duration::ZERO),
+        _ => (Duration::ZERO, PACE),
+    };
     let (mut good, mut bad) = (0, Vec::new());
     let mut open: Option<TcpStream> = None;
     while !stop.load(Ordering::Relaxed) {
         let begin = Instant::now();
         // As clients do: a connection that was closed while nobody used it is no failure.
         let reused = open.take().filter(|stream| !has_ended(stream));
+        std::thread::sleep(transit);
         let kind = match (keeps, &reused) {
             (false, _) => "a new connection",
             (true, None) => "a new connection to keep",
@@ -333,7 +362,7 @@ fn call(door: std::net::SocketAddr, keeps: bool, stop: &AtomicBool, pulse: &Puls
                 begin.elapsed()
             )),
         }
-        std::thread::sleep(PACE);
+        std::thread::sleep(pause);
     }
     (good, bad)
 }

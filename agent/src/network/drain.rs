@@ -1,5 +1,13 @@
-//! Waits until nobody is connected to a container that is to be stopped.
+//! Connection draining: ends the inbound TCP connections of a task without losing a request.
+//!
+//! 1. Before the stop signal, wait until no connection is in use, for at most the grace period.
+//! 2. A keep-alive client never closes its connection, and the application cannot close it safely either: a request
+//!    that crosses the FIN is lost. So after the grace period, hold back responses. Each active client then waits for a
+//!    response and sends nothing. When the application closes the connection, the kernel adds the FIN to the held
+//!    segment, and the client receives its response and the end of the connection together.
+//! 3. After the container has exited, keep the sandbox until the kernel has delivered what is left in its sockets.
 
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
@@ -7,72 +15,163 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::host::family::Family;
 use super::host::netns::run_in;
-use super::host::sockets::{Callers, callers, ends};
-use crate::timing::{CALLER_IDLE, DRAIN_EXPLAINED, IDLE_LOOK, QUIET_LOOK, QUIET_MAX};
+use super::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
+use super::host::sockets::{Connections, ends};
+use crate::owner::Owner;
+use crate::timing::{
+    CALLER_IDLE, CLIENT_PAUSE, DRAIN_EXPLAINED, FLUSH_MAX, IDLE_LOOK, QUIET_MAX, RESPONSE_HOLD,
+    SOCKET_POLL,
+};
 
-/// See [`super::Dataplane::callers_gone`]. `netns` is the sandbox's.
-pub(super) async fn callers_gone(
-    netns: &Path,
-    limit: Duration,
+const TABLE: &str = "swarm-drain";
+/// Name of its chain and of its set of ports.
+const HELD: &str = "held";
+
+/// The listening ports of the sandboxes that are being drained. The kernel forgets them when the container exits.
+#[derive(Debug, Default)]
+pub(super) struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
+
+impl Drains {
+    /// Steps 1 and 2; see [`super::Dataplane::callers_gone`]. `netns` is the sandbox's.
+    pub(super) async fn drain(
+        &self,
+        owner: &Owner,
+        netns: &Path,
+        grace: Duration,
+        say: &(dyn Fn(usize) + Sync),
+    ) -> io::Result<()> {
+        let netns = Namespace::open(netns)?;
+        let connections = netns.run(Connections::list).await?;
+        let ports = connections.listening_ports();
+        self.0.lock().insert(owner.clone(), ports.clone());
+        if connections.in_use(&ports, CALLER_IDLE).is_empty() {
+            return Ok(());
+        }
+        match timeout(grace, until_unused(&netns, &ports, say)).await {
+            Ok(unused) => unused,
+            Err(_) => hold_responses(&netns, &ports).await,
+        }
+    }
+
+    /// Step 3, for at most [`FLUSH_MAX`]. Returns at once for a sandbox that was not drained.
+    pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
+        let Some(ports) = self.0.lock().remove(owner) else {
+            return Ok(());
+        };
+        let flushing = |connections: Connections| connections.are_flushing(&ports);
+        Namespace::open(netns)?.wait(FLUSH_MAX, flushing).await
+    }
+}
+
+/// The network namespace of a sandbox.
+struct Namespace(Arc<File>);
+
+impl Namespace {
+    fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self(Arc::new(File::open(path)?)))
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        inside: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let file = Arc::clone(&self.0);
+        let done = tokio::task::spawn_blocking(move || run_in(Some(file.as_fd()), inside));
+        done.await.map_err(io::Error::other)?
+    }
+
+    /// Polls the sockets while `pending` holds, for at most `limit`. The kernel has no event for their queues.
+    async fn wait(&self, limit: Duration, pending: impl Fn(Connections) -> bool) -> io::Result<()> {
+        let poll = async {
+            while pending(self.run(Connections::list).await?) {
+                sleep(SOCKET_POLL).await;
+            }
+            Ok(())
+        };
+        timeout(limit, poll).await.unwrap_or(Ok(()))
+    }
+}
+
+async fn until_unused(
+    netns: &Namespace,
+    ports: &BTreeSet<u16>,
     say: &(dyn Fn(usize) + Sync),
 ) -> io::Result<()> {
-    let netns = Arc::new(File::open(netns)?);
-    let look = || {
-        let netns = Arc::clone(&netns);
-        async move {
-            let looked = tokio::task::spawn_blocking(move || {
-                run_in(Some(netns.as_fd()), || callers(CALLER_IDLE))
-            });
-            looked.await.map_err(io::Error::other)?
-        }
-    };
-    if look().await?.connected == 0 {
-        return Ok(());
-    }
-    let ended = run_in(Some(netns.as_fd()), ends)?;
+    let ended = netns.run(ends).await?;
     // SAFETY: the descriptor is owned by what is registered, and is the same until that is dropped.
     let ended = unsafe { AsyncFd::register_with_interest(ended, Interest::READABLE) }?;
     let begin = Instant::now();
-    let gone = async {
-        let mut said = false;
-        loop {
-            // Looked at after listening has begun, so that no end is missed.
-            let Callers {
-                connected, until, ..
-            } = look().await?;
-            if connected == 0 {
-                return io::Result::Ok(());
-            }
-            if !said && begin.elapsed() >= DRAIN_EXPLAINED {
-                said = true;
-                say(connected);
-            }
-            let explain = DRAIN_EXPLAINED.saturating_sub(begin.elapsed());
-            tokio::select! {
-                ready = ended.readable() => {
-                    let mut ready = ready?;
-                    let _ = ready.try_io(|socket| socket.get_ref().discard(&mut [0; 4096]));
-                }
-                () = sleep(explain), if !said => {}
-                // Nobody tells that a connection is not used any more.
-                () = sleep(until.max(IDLE_LOOK)) => {}
-            }
+    let mut said = false;
+    loop {
+        // Looked at after listening has begun, so that no end is missed.
+        let connections = netns.run(Connections::list).await?;
+        let in_use = connections.in_use(ports, CALLER_IDLE);
+        let Some(&until) = in_use.iter().min() else {
+            return Ok(());
+        };
+        if !said && begin.elapsed() >= DRAIN_EXPLAINED {
+            said = true;
+            say(in_use.len());
         }
-    };
-    if let Ok(gone) = timeout(limit, gone).await {
-        return gone;
+        let explain = DRAIN_EXPLAINED.saturating_sub(begin.elapsed());
+        tokio::select! {
+            ready = ended.readable() => {
+                let mut ready = ready?;
+                let _ = ready.try_io(|socket| socket.get_ref().discard(&mut [0; 4096]));
+            }
+            () = sleep(explain), if !said => {}
+            // Nobody tells that a connection is not used any more.
+            () = sleep(until.max(IDLE_LOOK)) => {}
+        }
     }
-    // Whoever never hangs up is cut off between two of his questions: the kernel tells of no such moment.
-    let quiet = async {
-        while look().await?.waiting > 0 {
-            sleep(QUIET_LOOK).await;
-        }
-        io::Result::Ok(())
+}
+
+/// Returns when every active client waits for a held response, or after [`QUIET_MAX`]. The responses stay held for
+/// [`RESPONSE_HOLD`] from then on.
+async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
+    let hold = || {
+        let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
+        netns.run(move || {
+            let nft = Nft::open()?;
+            // The kernel may have no IPv6.
+            let _ = nft.commit(v6);
+            nft.commit(v4)
+        })
     };
-    timeout(QUIET_MAX, quiet).await.unwrap_or(Ok(()))
+    hold().await?;
+    let active = |connections: Connections| connections.expect_requests(ports, CLIENT_PAUSE);
+    netns.wait(QUIET_MAX, active).await?;
+    hold().await
+}
+
+/// Drops the last segment of each write from `ports`, unless it carries a FIN. TCP keeps a segment that is dropped
+/// locally in its send queue and retries. The ports expire in the kernel, so a crash of the agent holds nothing for long.
+fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
+    let mut batch = Batch::of(family, TABLE);
+    batch.replace_table();
+    batch.add_expiring_set(HELD, (TYPE_PORT, 2), RESPONSE_HOLD);
+    let element = |port: &u16| (port.to_be_bytes().to_vec(), Value::None);
+    batch.add_elements(HELD, &ports.iter().map(element).collect::<Vec<_>>());
+    let before_conntrack = Hook {
+        kind: "filter",
+        hook: libc::NF_INET_LOCAL_OUT as u32,
+        priority: -300,
+    };
+    batch.add_chain(HELD, Some(before_conntrack));
+    batch.add_rule(HELD, |rule| {
+        rule.leaves_by("lo", false)
+            .is_pushed()
+            .is_not_closing()
+            .load_source_port()
+            .is_in(HELD)
+            .drop();
+    });
+    batch
 }

@@ -26,7 +26,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::bridges::{BridgePlan, DEFAULT, free_subnet};
 use super::check;
 pub use super::config::DataplaneConfig;
-use super::drain;
+use super::drain::Drains;
 use super::gateway::Gateway;
 use super::host::Host;
 use super::host::watcher::HostWatcher;
@@ -50,6 +50,7 @@ pub struct KernelDataplane {
     keeper: Mutex<Option<JoinHandle<()>>>,
     /// Held by whoever tells the name server of bridges.
     naming: tokio::sync::Mutex<()>,
+    drains: Drains,
     /// Ends the keeper, at the latest with this.
     cancel: DropGuard,
 }
@@ -121,6 +122,7 @@ impl KernelDataplane {
             problems,
             keeper: Mutex::new(Some(tokio::spawn(keeper))),
             naming: tokio::sync::Mutex::default(),
+            drains: Drains::default(),
             cancel: cancel.drop_guard(),
         })
     }
@@ -329,12 +331,17 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn callers_gone(&self, owner: &Owner, limit: Duration, say: &(dyn Fn(usize) + Sync)) {
-        if let Err(error) = drain::callers_gone(&self.inner.sandbox_path(owner), limit, say).await {
-            tracing::warn!(%owner, %error, "who is connected to the container is not known");
+        let netns = self.inner.sandbox_path(owner);
+        if let Err(error) = self.drains.drain(owner, &netns, limit, say).await {
+            tracing::warn!(%owner, %error, "cannot drain the container's connections");
         }
     }
 
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError> {
+        let netns = self.inner.sandbox_path(owner);
+        if let Err(error) = self.drains.flush(owner, &netns).await {
+            tracing::warn!(%owner, %error, "cannot wait for the container's last responses");
+        }
         // Its sockets would keep the namespace.
         let named = self.inner.names.remove_sandbox(owner).await;
         let of = owner.clone();

@@ -287,11 +287,11 @@ pub trait Dataplane: Send + Sync + 'static {
     /// the attachments and ports that are new and loses those that are no longer listed; the others are not disturbed.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
-    /// Returns when nobody is connected to the programs in a sandbox any more; after `limit` at the first moment in which
-    /// nobody waits for an answer. `say` is told how many there are, if it takes longer than a moment.
+    /// Drains a sandbox: returns when no inbound connection is in use. After `limit` it briefly holds back responses
+    /// and returns, so the container must be signalled at once. `say` gets the number of connections if the wait is long.
     async fn callers_gone(&self, owner: &Owner, limit: Duration, say: &(dyn Fn(usize) + Sync));
 
-    /// Removes it, and each network that it was the last one on.
+    /// Removes it, and each network that it was the last one on. A drained sandbox first delivers its last responses.
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError>;
 
     /// Removes every trace of tasks and their networks: the node leaves its swarm. Persons' own containers and bridges stay.

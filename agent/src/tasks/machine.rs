@@ -567,7 +567,7 @@ impl Machine {
         }
         match self.container {
             Cont::Making | Cont::Starting | Cont::Stopping | Cont::Removing => return,
-            Cont::Running if self.may_still_be_reached() => {
+            Cont::Running if self.ends_gracefully() && !self.wish.withdrawn => {
                 if !self.awaiting_withdrawal {
                     self.awaiting_withdrawal = true;
                     actions.push(Action::AwaitWithdrawal);
@@ -582,7 +582,7 @@ impl Machine {
                 return;
             }
             // Whoever was sent here before may have more to ask.
-            Cont::Running if self.awaiting_withdrawal && !self.drained && !self.wish.removed => {
+            Cont::Running if self.ends_gracefully() && !self.drained => {
                 if !self.draining {
                     self.draining = true;
                     actions.push(Action::Drain);
@@ -633,11 +633,10 @@ impl Machine {
         }
     }
 
-    /// It runs well and is to end: others may not know yet. What fails is stopped at once, and so is what
-    /// nobody speaks of any more.
-    fn may_still_be_reached(&self) -> bool {
+    /// Whether the task is withdrawn from load balancing and drained before it is stopped. A task that has failed or is
+    /// no longer assigned is stopped at once.
+    fn ends_gracefully(&self) -> bool {
         self.wish.networks > 0
-            && !self.wish.withdrawn
             && !self.wish.removed
             && self.status.state == TaskState::Running as i32
             && self

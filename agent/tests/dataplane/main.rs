@@ -1,6 +1,7 @@
 //! The real dataplane in the real kernel. Each "host" is a network namespace; needs root.
 
 mod bridges;
+mod drain;
 mod ingress;
 mod ipv6;
 mod lab;

@@ -1,8 +1,12 @@
 //! Published ports, and updates under load.
 
 use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use nix::sched::{CloneFlags, setns};
+use rustix::net::{AddressFamily, SocketType, sockopt};
 use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
 use swarm_tests::lab::wait_until;
 use swarm_tests::load::{Callers, Fetcher};
@@ -192,6 +196,97 @@ fn no_request_fails_whatever_becomes_of_the_tasks() -> Result<()> {
         "{good} requests were answered, and these failed: {failed:?}"
     );
     Ok(())
+}
+
+#[test]
+fn a_keep_alive_connection_ends_with_a_response_and_not_across_a_request() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let image = nginx();
+    let args = "-p 8080:80 --stop-grace-period 2s --update-order start-first --update-monitor 1s \
+                --constraint node.hostname==h2 --health-interval 200ms --health-cmd";
+    let mut args: Vec<&str> = args.split_whitespace().collect();
+    args.extend(["wget -qO /dev/null http://127.0.0.1/", &image]);
+    let old = cluster.service("h1", "web", 1, &args)?.remove(0).id;
+    let doors = doors(&cluster, 8080)?;
+    for door in &doors {
+        let fetch = format!("curl -sf -m 5 http://{door}/host");
+        wait_until(PATIENCE, "the port is open", || {
+            cluster.in_switch(&fetch).map(Some)
+        })?;
+    }
+    let callers = Callers::distant(&cluster, &doors)?;
+    cluster.swarm("h1", &["service", "update", "--env-add", "A=1", "web"])?;
+    wait_until(PATIENCE, "the old task is gone", || {
+        Ok((!has_sandbox(&cluster, "h2", &old)?).then_some(()))
+    })?;
+    let (good, failed) = callers.stop()?;
+    ensure!(
+        failed.is_empty() && good > 20,
+        "{good} requests were answered, and these failed: {failed:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_half_closed_connection_gets_its_whole_response_before_the_task_stops() -> Result<()> {
+    const SIZE: usize = 8000;
+    let cluster = Cluster::up(1, 1)?;
+    let args = ["-p", "8080:80", "--stop-grace-period", "2m", &nginx()];
+    let task = cluster.service("h1", "web", 1, &args)?.remove(0).id;
+    let write = format!("head -c {SIZE} /dev/zero >/var/www/html/file");
+    cluster.sh("h1", "web.1", &write)?;
+    let door = format!("{}:8080", cluster.addr("h1")?);
+    let mut stream = wait_until(PATIENCE, "the port is open", || {
+        connect_with_small_window(&cluster, door.parse()?).map(Some)
+    })?;
+    stream.write_all(b"GET /file HTTP/1.0\r\n\r\n")?;
+    stream.shutdown(Shutdown::Write)?;
+    // LAST_ACK or CLOSING: most of the response is still in the task's socket.
+    wait_until(PATIENCE, "nginx has closed the connection", || {
+        let closed = "grep -E ' (09|0B) ' /proc/net/tcp";
+        cluster.sh("h1", "web.1", closed).map(Some)
+    })?;
+    cluster.swarm("h1", &["service", "scale", "--detach", "web=0"])?;
+    wait_until(
+        PATIENCE,
+        "the task waits for the client, or is gone",
+        || {
+            if !has_sandbox(&cluster, "h1", &task)? {
+                return Ok(Some(()));
+            }
+            let shown = cluster.swarm("h1", &["inspect", "--type", "task", &task])?;
+            Ok(shown.contains("waiting for 1 connection").then_some(()))
+        },
+    )?;
+    let mut response = Vec::new();
+    stream.set_read_timeout(Some(PATIENCE))?;
+    let read = stream.read_to_end(&mut response);
+    ensure!(
+        read.is_ok() && response.ends_with(&[0; SIZE]),
+        "{read:?} after {} bytes",
+        response.len()
+    );
+    wait_until(PATIENCE, "the task stops with its last connection", || {
+        Ok((!has_sandbox(&cluster, "h1", &task)?).then_some(()))
+    })
+}
+
+fn has_sandbox(cluster: &Cluster, host: &str, task: &str) -> Result<bool> {
+    Ok(cluster.host_sh(host, "ls /run/swarm/netns")?.contains(task))
+}
+
+/// Connects from outside the cluster, with the smallest receive buffer.
+fn connect_with_small_window(cluster: &Cluster, to: SocketAddr) -> Result<TcpStream> {
+    let switch = cluster.switch_netns()?;
+    let connect = move || -> Result<TcpStream> {
+        setns(switch, CloneFlags::CLONE_NEWNET)?;
+        let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
+        sockopt::set_socket_recv_buffer_size(&socket, 1)?;
+        rustix::net::connect(&socket, &to)?;
+        Ok(socket.into())
+    };
+    let connected = std::thread::spawn(connect).join();
+    connected.map_err(|_| anyhow!("the client panicked"))?
 }
 
 #[test]

@@ -53,7 +53,8 @@ const JUMP: i32 = -3;
 // Types, as the `nft` program numbers them.
 const TYPE_INTEGER: u32 = 4;
 const TYPE_PROTO: u32 = 12;
-const TYPE_PORT: u32 = 13;
+/// `inet_service`
+pub const TYPE_PORT: u32 = 13;
 /// Name of a link.
 pub const TYPE_LINK: u32 = 41;
 /// `inet_proto . inet_service`
@@ -256,6 +257,15 @@ impl Batch {
             .nest(9, |size| {
                 size.be32(1, most);
             });
+    }
+
+    /// Adds a named set whose elements the kernel removes `life` after they were added.
+    pub fn add_expiring_set(&mut self, name: &str, key: (u32, u32), life: Duration) {
+        let id = self.next_set;
+        self.next_set += 1;
+        self.set(name, id, SET_TIMEOUT, key, None);
+        self.request
+            .attr(11, &(life.as_millis() as u64).to_be_bytes());
     }
 
     /// A set of addresses without a name, for the next rule. Returns its number in this batch.

@@ -10,10 +10,16 @@ use super::netlink::{DUMP, Request, Socket, as_u32, attribute};
 
 // `TCP_…` of the kernel.
 const ESTABLISHED: u8 = 1;
+const SYN_RECV: u8 = 3;
 const FIN_WAIT1: u8 = 4;
 const CLOSED: u8 = 7;
 const CLOSE_WAIT: u8 = 8;
+const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
+const CLOSING: u8 = 11;
+
+/// Retransmissions in a row after which the peer of a closed socket counts as unreachable: 1.4 s on a LAN.
+const RETRANSMISSIONS_MAX: u8 = 3;
 
 /// A socket, as the kernel lists it.
 #[derive(Clone, Copy, Debug)]
@@ -28,8 +34,14 @@ pub struct Listed {
     /// Number of its file; 0 when no program has it any more.
     pub inode: u32,
     peer: Option<IpAddr>,
-    /// What it has been asked is not answered yet, or the answer is on its way.
-    busy: bool,
+    /// The peer has sent data, and the application has written nothing since.
+    unanswered: bool,
+    /// The peer has not acknowledged all that the application has written.
+    unacknowledged: bool,
+    /// Some of that has not left the socket yet.
+    unsent: bool,
+    /// Consecutive retransmissions without an acknowledgement.
+    retransmissions: u8,
     /// Since the last data, either way.
     idle: Duration,
 }
@@ -44,6 +56,23 @@ impl Listed {
         };
         self.state == waiting
     }
+
+    /// The application can still write to the connection, or has yet to accept it.
+    fn is_open(&self) -> bool {
+        [SYN_RECV, ESTABLISHED, CLOSE_WAIT].contains(&self.state)
+    }
+
+    /// The application has closed the connection, and the kernel is still delivering data or the FIN to a reachable peer.
+    fn is_flushing(&self) -> bool {
+        [FIN_WAIT1, CLOSING, LAST_ACK].contains(&self.state)
+            && self.retransmissions < RETRANSMISSIONS_MAX
+    }
+
+    /// A client outside the namespace has opened the connection to one of `ports`.
+    fn is_inbound(&self, ports: &BTreeSet<u16>) -> bool {
+        let is_remote = |peer: IpAddr| !peer.to_canonical().is_loopback() && Some(peer) != self.at;
+        ports.contains(&self.port) && self.peer.is_some_and(is_remote)
+    }
 }
 
 /// All sockets of the calling thread's namespace, of either family of IP.
@@ -51,7 +80,11 @@ fn all(protocol: u8) -> io::Result<Vec<Listed>> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const ALL_STATES: u32 = u32::MAX;
     const INFO: u16 = 2;
-    // Where `struct inet_diag_msg` has what is not sent yet, the file, and its end.
+    const RETRANSMISSION_TIMER: u8 = 1;
+    // Offsets in `struct inet_diag_msg`.
+    const TIMER: usize = 2;
+    const RETRIES: usize = 3;
+    const UNREAD: usize = 56;
     const WRITTEN: usize = 60;
     const INODE: usize = 68;
     const ATTRIBUTES: usize = 72;
@@ -76,7 +109,13 @@ fn all(protocol: u8) -> io::Result<Vec<Listed>> {
                 at: known(address(&found[8..8 + length])?),
                 inode: number(INODE)?,
                 peer: known(address(&found[24..24 + length])?),
-                busy: number(WRITTEN)? > 0 || info.is_some_and(was_asked),
+                unanswered: number(UNREAD)? > 0 || info.is_some_and(was_asked),
+                unacknowledged: number(WRITTEN)? > 0,
+                unsent: info.is_some_and(has_unsent),
+                retransmissions: match found[TIMER] {
+                    RETRANSMISSION_TIMER => found[RETRIES],
+                    _ => 0,
+                },
                 idle: info.map_or(Duration::ZERO, idle),
             })
         })?);
@@ -92,7 +131,17 @@ fn last_data(info: &[u8]) -> Option<(u32, u32)> {
 
 /// Data has come since the last was sent.
 fn was_asked(info: &[u8]) -> bool {
-    last_data(info).is_some_and(|(sent, received)| received < sent)
+    const DATA_SEGMENTS_IN: usize = 152;
+    const DATA_SEGMENTS_OUT: usize = 156;
+    let count = |at: usize| info.get(at..).and_then(as_u32);
+    // The times are in clock ticks, and the first request usually arrives in the tick of the handshake.
+    let is_first = count(DATA_SEGMENTS_IN) > Some(0) && count(DATA_SEGMENTS_OUT) == Some(0);
+    is_first || last_data(info).is_some_and(|(sent, received)| received < sent)
+}
+
+fn has_unsent(info: &[u8]) -> bool {
+    const UNSENT_BYTES: usize = 144;
+    info.get(UNSENT_BYTES..).and_then(as_u32) > Some(0)
 }
 
 fn idle(info: &[u8]) -> Duration {
@@ -136,45 +185,50 @@ pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
     found
 }
 
-/// Who is connected to the programs of a namespace.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Callers {
-    /// Open connections from elsewhere that are in use.
-    pub connected: usize,
-    /// The first of them that is not used meanwhile counts no more after so long.
-    pub until: Duration,
-    /// Those of them on which an answer is awaited.
-    pub waiting: usize,
-}
+/// A snapshot of the TCP sockets of a namespace.
+#[derive(Debug)]
+pub struct Connections(Vec<Listed>);
 
-/// Counts the TCP connections that others have opened to programs of the calling thread's namespace.
-///
-/// One on which nobody waits, and nothing was said for `idle`, is kept for later and does not count.
-pub fn callers(idle: Duration) -> io::Result<Callers> {
-    let sockets = all(libc::IPPROTO_TCP as u8)?;
-    let served: BTreeSet<u16> = (sockets.iter())
-        .filter(|socket| socket.waits())
-        .map(|socket| socket.port)
-        .collect();
-    let is_open = |socket: &&Listed| {
-        let from_elsewhere = socket
-            .peer
-            .is_some_and(|peer| !peer.to_canonical().is_loopback() && Some(peer) != socket.at);
-        [ESTABLISHED, FIN_WAIT1, CLOSE_WAIT].contains(&socket.state)
-            && served.contains(&socket.port)
-            && from_elsewhere
-            && (socket.busy || socket.idle < idle)
-    };
-    let open: Vec<_> = sockets.iter().filter(is_open).collect();
-    Ok(Callers {
-        connected: open.len(),
-        until: (open
-            .iter()
-            .map(|socket| idle.saturating_sub(socket.idle))
-            .min())
-        .unwrap_or(idle),
-        waiting: open.iter().filter(|socket| socket.busy).count(),
-    })
+impl Connections {
+    /// Lists those of the calling thread's namespace.
+    pub fn list() -> io::Result<Self> {
+        all(libc::IPPROTO_TCP as u8).map(Self)
+    }
+
+    /// The ports that have a listening socket.
+    pub fn listening_ports(&self) -> BTreeSet<u16> {
+        let listening = self.0.iter().filter(|socket| socket.waits());
+        listening.map(|socket| socket.port).collect()
+    }
+
+    fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &Listed> {
+        self.0.iter().filter(|socket| socket.is_inbound(ports))
+    }
+
+    /// For each inbound connection that is in use, the time after which it may be idle: without a request in progress,
+    /// and without data for `idle`. Zero if that can happen at any moment.
+    pub fn in_use(&self, ports: &BTreeSet<u16>, idle: Duration) -> Vec<Duration> {
+        let remaining = |socket: &Listed| {
+            if !socket.is_open() {
+                return socket.is_flushing().then_some(Duration::ZERO);
+            }
+            let busy = socket.unanswered || socket.unacknowledged;
+            (busy || socket.idle < idle).then(|| idle.saturating_sub(socket.idle))
+        };
+        self.inbound(ports).filter_map(remaining).collect()
+    }
+
+    /// Whether closing an inbound connection could lose a request: one is in progress, or the client was active within
+    /// `pause` and is not waiting for a response that is still in the socket.
+    pub fn expect_requests(&self, ports: &BTreeSet<u16>, pause: Duration) -> bool {
+        let mut open = self.inbound(ports).filter(|socket| socket.is_open());
+        open.any(|socket| socket.unanswered || (!socket.unsent && socket.idle < pause))
+    }
+
+    /// Whether the kernel is still delivering the end of an inbound connection that the application has closed.
+    pub fn are_flushing(&self, ports: &BTreeSet<u16>) -> bool {
+        self.inbound(ports).any(Listed::is_flushing)
+    }
 }
 
 /// Tells of connections that have ended, in the calling thread's namespace.
@@ -182,4 +236,72 @@ pub fn ends() -> io::Result<Socket> {
     const TCP_ENDED: u32 = 1;
     const TCP6_ENDED: u32 = 3;
     Socket::listen(libc::NETLINK_SOCK_DIAG, &[TCP_ENDED, TCP6_ENDED])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDLE: Duration = Duration::from_secs(5);
+
+    /// A connection to port 80 that has been idle for a minute, after `change`.
+    fn one(state: u8, change: impl FnOnce(&mut Listed)) -> Connections {
+        let mut socket = Listed {
+            protocol: libc::IPPROTO_TCP as u8,
+            state,
+            port: 80,
+            at: Some(IpAddr::from([10, 0, 0, 2])),
+            inode: 0,
+            peer: Some(IpAddr::from([10, 0, 0, 3])),
+            unanswered: false,
+            unacknowledged: false,
+            unsent: false,
+            retransmissions: 0,
+            idle: Duration::from_secs(60),
+        };
+        change(&mut socket);
+        Connections(vec![socket])
+    }
+
+    #[test]
+    fn a_connection_is_in_use_from_its_handshake_until_its_fin_is_acknowledged() {
+        let in_use = |found: Connections| !found.in_use(&[80].into(), IDLE).is_empty();
+        assert!(in_use(one(SYN_RECV, |it| it.idle = Duration::ZERO)));
+        assert!(in_use(one(ESTABLISHED, |it| it.idle = IDLE / 2)));
+        assert!(in_use(one(ESTABLISHED, |it| it.unanswered = true)));
+        assert!(in_use(one(CLOSE_WAIT, |it| it.unacknowledged = true)));
+        assert!(!in_use(one(ESTABLISHED, |_| {})));
+        for state in [FIN_WAIT1, CLOSING, LAST_ACK] {
+            assert!(in_use(one(state, |_| {})));
+            let unreachable = |it: &mut Listed| it.retransmissions = RETRANSMISSIONS_MAX;
+            assert!(!in_use(one(state, unreachable)));
+            assert!(!in_use(one(state, |it| it.port = 40000)), "outbound");
+            assert!(!in_use(one(state, |it| it.peer = it.at)), "health check");
+        }
+    }
+
+    #[test]
+    fn an_active_client_may_send_a_request_unless_its_response_is_held() {
+        let expects = |unanswered, unsent, idle| {
+            let found = one(ESTABLISHED, |it| {
+                (it.unanswered, it.unsent, it.idle) = (unanswered, unsent, idle);
+            });
+            found.expect_requests(&[80].into(), IDLE)
+        };
+        assert!(expects(false, false, Duration::ZERO));
+        assert!(!expects(false, true, Duration::ZERO));
+        assert!(expects(true, true, Duration::ZERO));
+        assert!(expects(true, false, IDLE));
+        assert!(!expects(false, false, IDLE));
+    }
+
+    #[test]
+    fn a_first_request_in_the_tick_of_the_handshake_is_unanswered() {
+        let mut info = [0; 160];
+        assert!(!was_asked(&info));
+        info[152..156].copy_from_slice(&1u32.to_ne_bytes());
+        assert!(was_asked(&info));
+        info[156..160].copy_from_slice(&1u32.to_ne_bytes());
+        assert!(!was_asked(&info));
+    }
 }

@@ -362,6 +362,22 @@ fn what_becomes_unhealthy_while_it_is_withdrawn_is_not_waited_for() {
 }
 
 #[test]
+fn a_task_is_drained_even_if_the_agent_first_sees_it_already_withdrawn() {
+    let withdrawn = Wish {
+        withdrawn: true,
+        ..wish(TaskState::Shutdown as i32)
+    };
+    // Both changes arrive in one update.
+    let mut machine = healthy();
+    assert_eq!(machine.on(Event::Wanted(withdrawn)), [Action::Drain]);
+    // The agent restarts during the drain.
+    let running = Some(ContainerState::Running { pid: 1 });
+    let mut machine = Machine::new("a".into(), withdrawn, &machine.record(), running);
+    assert_eq!(machine.steps(), [Action::Drain]);
+    assert_eq!(machine.on(Event::Drained), [Action::Stop { attempt: 0 }]);
+}
+
+#[test]
 fn a_running_task_that_becomes_published_gets_one_more_place() {
     let running = Some(ContainerState::Running { pid: 1 });
     let desired = TaskState::Running as i32;

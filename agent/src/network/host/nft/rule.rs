@@ -191,6 +191,20 @@ impl Rule<'_> {
             .compare(0, &PSH)
     }
 
+    /// Matches a TCP segment that neither closes nor resets its connection.
+    pub fn is_not_closing(&mut self) -> &mut Self {
+        const FIN_RST: [u8; 1] = [0x01 | 0x04];
+        self.protocol(libc::IPPROTO_TCP as u8)
+            .payload(2, 13, 1, REG)
+            .mask(&FIN_RST)
+            .compare(0, &[0])
+    }
+
+    /// Loads the source port, for a lookup.
+    pub fn load_source_port(&mut self) -> &mut Self {
+        self.payload(2, 0, 2, REG)
+    }
+
     /// The destination port is one of these.
     pub fn destination_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
         self.payload(2, 2, 2, REG).is_between(ports)
