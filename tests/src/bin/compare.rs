@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use regex::Regex;
+use serde_json::{from_value, json};
 use swarm_tests::cluster::Cluster;
 use swarm_tests::compare::answers::Answers;
 use swarm_tests::compare::case::{self, Case};
@@ -17,7 +18,7 @@ use swarm_tests::compare::driver::{Client, Containers, Driver, Services};
 use swarm_tests::compare::facts::{Difference, ENDS, Reason, differences, reasons};
 use swarm_tests::compare::talk::{self, Talk};
 use swarm_tests::compare::typed::{self, Terminal};
-use swarm_tests::compare::{Outcome, images, kernel, run};
+use swarm_tests::compare::{Outcome, archive, images, kernel, run, samples};
 use swarm_tests::engine::{self, Engine};
 use swarm_tests::lab::{self, IMAGE_DIR, REGISTRY};
 
@@ -70,7 +71,10 @@ fn main() -> Result<ExitCode> {
             )?,
         );
     }
-    let all = case::read(&dir)?;
+    let (mut all, mut images) = (case::read(&dir)?, images::read(&dir)?);
+    for path in archive::extra()? {
+        add_archive(&path, &mut all, &mut images)?;
+    }
     let chosen = choose(&args, &all)?;
     if args.list {
         for case in chosen {
@@ -79,7 +83,7 @@ fn main() -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let reasons = reasons(&here.join("../docs/compare.md"), "")?;
-    make_images(&dir, &chosen)?;
+    make_images(&images, &chosen)?;
     let start = Instant::now();
     let (docker, ours) = both(&chosen, &args.probe)?;
     let mut report = Report::default();
@@ -337,13 +341,40 @@ fn choose<'a>(args: &Args, all: &'a [Case]) -> Result<Vec<&'a Case>> {
         .collect())
 }
 
+/// Adds a case that compares the files of the first image in an additional archive.
+fn add_archive(path: &Path, cases: &mut Vec<Case>, images: &mut Vec<images::Image>) -> Result<()> {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let words = stem.split(|c: char| !c.is_ascii_alphanumeric());
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    // The number keeps names unique, and the whole fits into a service name.
+    let name = format!("extra-{:.30}-{}", words.join("-"), cases.len());
+    let name = name.to_lowercase().replace("--", "-");
+    let mut add = |name: &str, decompress: bool, like: Option<&str>| -> Result<()> {
+        images.push(from_value(json!({
+            "name": name, "archive": path, "decompress": decompress,
+            // Only the probe runs in it.
+            "top": {"architecture": "amd64"}, "without": ["variant"],
+        }))?);
+        let case =
+            json!({"name": name, "image": name, "args": "tree", "quick": true, "like": like});
+        cases.push(from_value(case)?);
+        Ok(())
+    };
+    let saved = archive::read(path)?;
+    if !saved[0].layers.iter().any(archive::Layer::is_zstd) {
+        return add(&name, false, None);
+    }
+    // Debian's engine cannot unpack zstd.
+    let plain = format!("{name}-plain");
+    add(&plain, true, None)?;
+    add(&name, false, Some(&plain))
+}
+
 /// Makes the images of the cases, and those that they are made from.
-fn make_images(dir: &Path, cases: &[&Case]) -> Result<()> {
-    let all = images::read(dir)?;
-    let storage = images::Storage::new(
-        &Path::new(IMAGE_DIR).join("registry"),
-        &dir.join("archives"),
-    );
+fn make_images(all: &[images::Image], cases: &[&Case]) -> Result<()> {
+    let archives = tempfile::tempdir()?;
+    let storage = images::Storage::new(&Path::new(IMAGE_DIR).join("registry"), archives.path());
+    samples::write(archives.path(), &storage.base_layer("busybox")?)?;
     let mut wanted: BTreeSet<&str> = cases.iter().map(|case| case.image.as_str()).collect();
     for image in all.iter().rev() {
         if wanted.contains(image.name.as_str()) {

@@ -14,6 +14,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use super::archive;
+
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const DOCKER: &str = "application/vnd.docker.distribution.manifest.v2+json";
@@ -26,16 +28,19 @@ pub struct Image {
     pub name: String,
     /// Begins with the layers and the configuration of this image: one described before, or one of the lab.
     pub from: Option<String>,
-    /// A file beside the description, as `docker save` or a builder writes it.
+    /// An image archive: the file name of a sample (`archives/samples.toml`), or an absolute path.
     pub archive: Option<String>,
     /// Which image of an archive that has several.
     pub tag: Option<String>,
+    /// The layers of the archive are decompressed.
+    #[serde(default)]
+    decompress: bool,
     /// Commands of a shell that make `image.tar`, an archive, with `buildah` or `umoci`. `$ARCHIVES` is the
-    /// archives' directory.
+    /// directory of the sample archives.
     pub build: Option<String>,
     #[serde(default)]
     layers: Vec<Vec<Entry>>,
-    /// Layers as they are, byte for byte: files of the archives' directory. They come last.
+    /// Layers as they are, byte for byte: files in `tests/cases/archives`. They come last.
     #[serde(default)]
     files: Vec<String>,
     /// How often the layers are added; `{n}` in paths and texts counts.
@@ -100,7 +105,7 @@ enum Compression {
 /// One entry of a layer. Exactly one of the kinds is given: its path.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Entry {
+pub(super) struct Entry {
     file: Option<String>,
     dir: Option<String>,
     /// With `to`.
@@ -154,6 +159,7 @@ pub fn read(dir: &Path) -> Result<Vec<Image>> {
 /// The files of a registry (Docker's "distribution", version 2 of its layout).
 pub struct Storage {
     root: PathBuf,
+    layers: PathBuf,
     archives: PathBuf,
 }
 
@@ -165,13 +171,24 @@ struct Blob {
 }
 
 impl Storage {
-    /// The storage below `registry`, and where the archives of images are.
+    /// The storage below `registry`, with the directory of the sample archives.
     #[must_use]
     pub fn new(registry: &Path, archives: &Path) -> Self {
         Self {
             root: registry.join("docker/registry/v2"),
+            layers: Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/archives"),
             archives: archives.to_owned(),
         }
+    }
+
+    /// The lowest layer of an image in the registry.
+    ///
+    /// # Errors
+    /// There is no such image.
+    pub fn base_layer(&self, name: &str) -> Result<Vec<u8>> {
+        let (_, layers) = self.parts_of(name)?;
+        let digest = layers.first().and_then(|layer| layer["digest"].as_str());
+        Ok(fs::read(self.data(digest.context("no layer")?)?)?)
     }
 
     /// Makes an image and tags it "latest".
@@ -223,10 +240,8 @@ impl Storage {
     fn image(&self, image: &Image) -> Result<(Vec<u8>, Vec<String>)> {
         let (mut config, mut layers) = match (&image.from, &image.archive, &image.build) {
             (Some(from), None, None) => self.parts_of(from)?,
-            (None, Some(archive), None) => {
-                self.import(&self.archives.join(archive), image.tag.as_deref())?
-            }
-            (None, None, Some(commands)) => self.build(commands)?,
+            (None, Some(archive), None) => self.import(&self.archives.join(archive), image)?,
+            (None, None, Some(commands)) => self.build(commands, image)?,
             (None, None, None) => {
                 let empty = json!({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": {"type": "layers", "diff_ids": []}});
                 (empty, Vec::new())
@@ -252,13 +267,8 @@ impl Storage {
             }
         }
         for name in &image.files {
-            let data = fs::read(self.archives.join(name)).context(name.clone())?;
-            let mut plain = Vec::new();
-            if data.starts_with(&[0x1f, 0x8b]) {
-                flate2::read::MultiGzDecoder::new(&data[..]).read_to_end(&mut plain)?;
-            } else {
-                plain.clone_from(&data);
-            }
+            let data = fs::read(self.layers.join(name)).context(name.clone())?;
+            let plain = archive::decompress(&data)?;
             let blob = self.blob(&data)?;
             layers.push(json!({"mediaType": kind, "digest": blob.digest, "size": blob.size}));
             config["rootfs"]["diff_ids"]
@@ -322,7 +332,7 @@ impl Storage {
     }
 
     /// Configuration and layers of what a builder makes, in a directory of its own that is removed.
-    fn build(&self, commands: &str) -> Result<(Value, Vec<Value>)> {
+    fn build(&self, commands: &str, image: &Image) -> Result<(Value, Vec<Value>)> {
         let dir = tempfile::tempdir()?;
         let here = dir.path().display();
         let storage = format!(
@@ -340,68 +350,26 @@ impl Storage {
             .output()?;
         let text = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "the builder failed: {text}");
-        self.import(&dir.path().join("image.tar"), None)
+        self.import(&dir.path().join("image.tar"), image)
     }
 
     /// Configuration and layers of an archive: what `docker save` writes, or an OCI layout.
-    fn import(&self, path: &Path, tag: Option<&str>) -> Result<(Value, Vec<Value>)> {
-        let mut files = BTreeMap::new();
-        let name = path.display();
-        let mut archive =
-            tar::Archive::new(fs::File::open(path).with_context(|| name.to_string())?);
-        for entry in archive.entries()? {
-            let mut entry = entry?;
-            let path = entry.path()?.to_string_lossy().into_owned();
-            let mut data = Vec::new();
-            entry.read_to_end(&mut data)?;
-            // Old archives link equal layers to each other.
-            if let Some(target) = entry.link_name()? {
-                let target = target
-                    .to_string_lossy()
-                    .trim_start_matches("../")
-                    .to_owned();
-                data = files.get(&target).cloned().unwrap_or_default();
+    fn import(&self, path: &Path, image: &Image) -> Result<(Value, Vec<Value>)> {
+        let tag = image.tag.as_ref();
+        let saved = archive::read(path)?
+            .into_iter()
+            .find(|saved| tag.is_none_or(|tag| saved.tags.contains(tag)))
+            .context("no such tag")?;
+        let mut layers = Vec::new();
+        for mut layer in saved.layers {
+            if image.decompress {
+                layer.data = archive::decompress(&layer.data)?;
+                "application/vnd.oci.image.layer.v1.tar".clone_into(&mut layer.media_type);
             }
-            files.insert(path, data);
+            let Blob { digest, size } = self.blob(&layer.data)?;
+            layers.push(json!({"mediaType": layer.media_type, "digest": digest, "size": size}));
         }
-        let file = |path: &str| {
-            files
-                .get(path)
-                .with_context(|| format!("{name} has no {path}"))
-        };
-        if let Some(list) = files.get("manifest.json") {
-            let list: Vec<Value> = serde_json::from_slice(list)?;
-            let tagged =
-                |one: &&Value| tag.is_none_or(|tag| one["RepoTags"].to_string().contains(tag));
-            let one = list.iter().find(tagged).context("no such tag")?;
-            let config = serde_json::from_slice(file(one["Config"].as_str().context("Config")?)?)?;
-            let mut layers = Vec::new();
-            for path in one["Layers"].as_array().context("Layers")? {
-                let data = file(path.as_str().context("Layers")?)?;
-                let kind = if data.starts_with(&[0x1f, 0x8b]) {
-                    ".gzip"
-                } else {
-                    ""
-                };
-                let blob = self.blob(data)?;
-                let kind = format!("application/vnd.docker.image.rootfs.diff.tar{kind}");
-                layers.push(json!({"mediaType": kind, "digest": blob.digest, "size": blob.size}));
-            }
-            return Ok((config, layers));
-        }
-        let blob = |digest: &str| file(&format!("blobs/{}", digest.replace(':', "/")));
-        let index: Value = serde_json::from_slice(file("index.json")?)?;
-        let manifest: Value = serde_json::from_slice(blob(
-            index["manifests"][0]["digest"].as_str().context("index")?,
-        )?)?;
-        let config = serde_json::from_slice(blob(
-            manifest["config"]["digest"].as_str().context("config")?,
-        )?)?;
-        let layers = manifest["layers"].as_array().cloned().unwrap_or_default();
-        for layer in &layers {
-            self.blob(blob(layer["digest"].as_str().context("layer")?)?)?;
-        }
-        Ok((config, layers))
+        Ok((serde_json::from_slice(&saved.config)?, layers))
     }
 
     /// Writes a layer; returns its blob and the digest of what is in it.
@@ -534,7 +502,7 @@ fn write_layer(
 }
 
 /// Writes the entries as a tar archive.
-fn pack<W: Write>(to: W, entries: &[Entry], number: usize) -> Result<W> {
+pub(super) fn pack<W: Write>(to: W, entries: &[Entry], number: usize) -> Result<W> {
     let mut archive = tar::Builder::new(to);
     let counted = |text: &str| text.replace("{n}", &number.to_string());
     for entry in entries {

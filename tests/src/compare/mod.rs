@@ -4,12 +4,14 @@
 //! stand with their reason in `docs/compare.md`.
 
 pub mod answers;
+pub mod archive;
 pub mod case;
 pub mod driver;
 pub mod facts;
 pub mod images;
 pub mod kernel;
 pub mod plain;
+pub mod samples;
 pub mod talk;
 pub mod typed;
 

@@ -1,11 +1,14 @@
 //! Other people's clients of Docker's API, unmodified, at a node of ours. Each is driven by a script in `tests/clients`.
 
+mod archives;
+
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, busybox};
+use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::lab::{host_dir, wait_until};
 
 /// Where `tests/run` installs what these tests need.
 const INSTALLED: &str = "/var/cache/swarm-lab";
@@ -64,6 +67,78 @@ fn docker_28_does_what_people_type() -> Result<()> {
 fn docker_20_does_what_people_type() -> Result<()> {
     let docker = docker("20")?;
     drive("/usr/bin/python3", "docker_cli.py", &[&docker, &busybox()])
+}
+
+/// `web` stops at once. `slow` ignores its stop signal, so it still runs when its networks and files are removed.
+const STACK: &str = "
+version: '3.8'
+services:
+  web:
+    image: nginx
+    ports: ['8080:80']
+    networks: [front, back]
+    secrets: [key]
+    deploy: {mode: global}
+  slow:
+    image: busybox
+    command: sleep 1000
+    stop_grace_period: 2s
+    networks: [back]
+    secrets: [key]
+    configs: [page]
+    deploy: {replicas: 3}
+networks: {front: {}, back: {attachable: true}}
+secrets: {key: {file: ./key}}
+configs: {page: {file: ./page}}
+";
+
+#[test]
+fn docker_stack_rm_removes_a_stack_whose_tasks_are_running() -> Result<()> {
+    let cluster = Cluster::up(3, 1)?;
+    for (name, text) in [("stack.yml", STACK), ("key", "a"), ("page", "b")] {
+        std::fs::write(host_dir("h1").join("run").join(name), text)?;
+    }
+    let run = |host: &str, script: &str| {
+        let setup = "set -e; export DOCKER_HOST=unix:///run/swarm/docker.sock; cd /run/swarm";
+        cluster.host_sh(host, &format!("{setup}; {script}"))
+    };
+    // The second deployment reuses the names while the tasks of the first are still stopping.
+    for version in ["20", "28"] {
+        let docker = docker(version)?;
+        run("h1", &format!("{docker} stack deploy -c stack.yml shop"))?;
+        for service in ["shop_web", "shop_slow"] {
+            let tasks = cluster.wait_running("h1", service, 3)?;
+            ensure!(tasks.iter().any(|task| task.node != "h1"), "{tasks:?}");
+        }
+        let output = run("h1", &format!("{docker} stack rm shop 2>&1"))?;
+        let mut lines: Vec<&str> = output.lines().collect();
+        lines.sort_unstable();
+        let expected = [
+            "Removing config shop_page",
+            "Removing network shop_back",
+            "Removing network shop_front",
+            "Removing secret shop_key",
+            "Removing service shop_slow",
+            "Removing service shop_web",
+        ];
+        ensure!(lines == expected, "docker {version}: {output}");
+        let list = format!(
+            "for kind in service network secret config; do \
+               {docker} $kind ls -q -f label=com.docker.stack.namespace=shop; done; \
+             {docker} stack ls --format '{{{{.Name}}}}'"
+        );
+        let left = run("h1", &list)?;
+        ensure!(left.is_empty(), "docker {version} has left {left}");
+    }
+    let list = format!("{} ps -aq; ls netns", docker("28")?);
+    for host in cluster.hosts() {
+        wait_until(PATIENCE, "no container or network is left", || {
+            let left = run(&host, &list)?;
+            ensure!(left.is_empty(), "{host} has {left}");
+            Ok(Some(()))
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
