@@ -617,6 +617,9 @@ fn complete_spec(config: &ShimConfig, dir: &Path) -> Result<Credentials, String>
         process["user"] = identity.to_json();
     }
     targets::prepare(&root, dir, &mut spec)?;
+    if config.engine.is_none() {
+        super::bound_dev::stage(&mut spec);
+    }
     rootfs::complete(&root)?;
     // libcontainer would not say which one is missing.
     for namespace in spec["linux"]["namespaces"].as_array().into_iter().flatten() {

@@ -24,11 +24,13 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 use swarm_proto::errors::chain;
 
+use super::bound_dev;
 use super::children::{exit_now, reap};
 use super::entry::{self, Aside, Entry};
 use super::record::{ShimConfig, names};
 use super::reports::{self, Reports};
 use super::stdio::resize;
+use crate::runtime::images::store::remove_tree;
 use crate::runtime::spec::capabilities::capabilities;
 use crate::runtime::spec::host;
 use crate::runtime::spec::seccomp::{Filter, UNCONFINED};
@@ -152,7 +154,7 @@ pub(crate) fn enter(
                     .map(|pid| pid.as_raw())
                     .map_err(|err| reports.explain(&chain(&err)))
             });
-        let _ = fs::remove_dir_all(&root);
+        let _ = remove_tree(&root);
         entered
     };
     let _ = fs::remove_file(scratch);
@@ -364,8 +366,12 @@ struct Launcher {
 impl Launcher {
     /// Up to the program of the container's first process, where a failure still is one to make the container.
     fn prepare(&self, spec: &Spec, read_only: bool) -> Result<(), String> {
-        let entered = self.entry.enter_dir(true);
+        let mut entered = self.entry.enter_dir(true);
         entry::finish_mounts(spec, read_only)?;
+        if bound_dev::reveal(spec)? {
+            // The working directory may be inside it.
+            entered = self.entry.enter_dir(true);
+        }
         let process = spec.process().as_ref();
         let name = process
             .and_then(|process| process.args().as_ref())

@@ -5,13 +5,14 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use libcontainer::capabilities;
 use libcontainer::oci_spec::runtime::{LinuxCapabilities, Mount, Spec};
 use libcontainer::syscall::syscall::create_syscall;
+use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{SFlag, fstat, makedev};
 use nix::unistd::{Gid, Uid, fchown};
@@ -121,7 +122,12 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
         if is_device && stat.st_rdev == null {
             // The container's own device, open for both directions whatever the outer one was.
             let own = File::options().read(true).write(true).open("/dev/null");
-            let own = own.map_err(|err| format!("open /dev/null: {err}"))?;
+            let own = match own {
+                Ok(own) => OwnedFd::from(own),
+                // A directory that is bound at /dev may have none. A closed pipe reads the same.
+                Err(_) if number == 0 => nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(failed)?.0,
+                Err(err) => return Err(format!("open /dev/null: {err}")),
+            };
             // SAFETY: replaces a standard stream, which nobody owns as a descriptor.
             unsafe { libc::dup2(own.as_raw_fd(), number) };
         } else if stat.st_uid != identity.uid {

@@ -1,6 +1,7 @@
 //! The processes between the agent and its containers, and how they make and enter these.
 
 pub(crate) mod attached;
+pub(crate) mod bound_dev;
 pub(crate) mod children;
 pub(crate) mod container;
 pub(crate) mod engine;

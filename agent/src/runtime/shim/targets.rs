@@ -31,6 +31,7 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
         let target = PathBuf::from(mount["destination"].as_str().unwrap_or_default());
         let source = Path::new(mount["source"].as_str().unwrap_or_default());
         let kind = match mount["type"].as_str() {
+            _ if target == Path::new("/dev") => Kind::System,
             Some("bind") if source.starts_with(own) && !source.starts_with(&parts) => Kind::OwnFile,
             Some("bind") if !source.is_dir() => Kind::File,
             Some("bind") => Kind::Directory,
@@ -38,7 +39,6 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
             _ if target.parent() == Some(Path::new("/")) && mount["type"] != "tmpfs" => {
                 Kind::System
             }
-            _ if target == Path::new("/dev") => Kind::System,
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);

@@ -55,6 +55,12 @@ const DEFAULT: [(&str, &str, &str, &[&str]); 7] = [
     ),
 ];
 
+/// Returns the default mount at `target`.
+pub(crate) fn default_at(target: &str) -> Option<Value> {
+    let (target, kind, source, options) = DEFAULT.into_iter().find(|mount| mount.0 == target)?;
+    Some(json!({ "destination": target, "type": kind, "source": source, "options": options }))
+}
+
 /// A secret or config, which the shim has at `source`.
 pub(crate) fn file(source: &Path, target: &str) -> Value {
     json!({
@@ -80,8 +86,13 @@ pub(crate) fn build(
             json!({ "destination": target, "type": kind, "source": source, "options": options });
         mounts.push((target.to_owned(), mount));
     };
+    // A directory that is bound at /dev brings its own contents: no mount point is created in it.
+    let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
+    let binds_dev = (wanted.iter()).any(|mount| mount.r#type() == MountType::Bind && is_dev(mount));
     for (target, kind, source, options) in DEFAULT {
-        add(Path::new(target), kind, source, options);
+        if !(binds_dev && target.starts_with("/dev")) {
+            add(Path::new(target), kind, source, options);
+        }
     }
     for name in ["resolv.conf", "hostname", "hosts"] {
         let source = dir.join(name).to_string_lossy().into_owned();
@@ -222,6 +233,17 @@ mod tests {
                 .count(),
             1
         );
+    }
+
+    #[test]
+    fn a_bind_at_dev_replaces_the_defaults_below_it() {
+        let in_dev = |kind| {
+            let all = targets(&[mount(kind, "/dev/"), mount(MountType::Tmpfs, "/dev/own")]);
+            let all = all.into_iter().filter(|target| target.starts_with("/dev"));
+            all.collect::<Vec<_>>()
+        };
+        assert_eq!(in_dev(MountType::Bind), ["/dev", "/dev/own"]);
+        assert!(in_dev(MountType::Tmpfs).contains(&"/dev/pts".to_owned()));
     }
 
     #[test]

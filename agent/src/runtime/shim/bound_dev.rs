@@ -1,0 +1,91 @@
+//! Keeps libcontainer out of a directory that the user has bound at `/dev`.
+//!
+//! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which would change the host's
+//! directory. So it is given the default tmpfs to work in, with the user's mounts at [`STAGING`], and these are put over
+//! `/dev` when it is done. `runc` and `crun` handle this case themselves.
+
+use std::path::Path;
+
+use libcontainer::oci_spec::runtime::Spec;
+use nix::mount::{MsFlags, mount};
+use serde_json::{Value, json};
+
+use crate::runtime::spec::mounts::default_at;
+
+const DEV: &str = "/dev";
+/// Where the user's `/dev` is mounted until [`reveal`].
+const STAGING: &str = "/dev/.bound";
+
+/// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime configuration.
+pub(crate) fn stage(spec: &mut Value) {
+    let Some(mounts) = spec["mounts"].as_array_mut() else {
+        return;
+    };
+    let is_bound = |mount: &Value| mount["destination"] == DEV && mount["type"] == "bind";
+    let Some(at) = mounts.iter().position(is_bound) else {
+        return;
+    };
+    // The container's terminal must come from the `devpts` that the container will see.
+    let pts = Path::new(mounts[at]["source"].as_str().unwrap_or_default()).join("pts");
+    let pts = match pts.join("ptmx").exists() && !pts.is_symlink() {
+        true => Some(
+            json!({ "destination": "/dev/pts", "type": "bind", "source": pts, "options": ["bind", "private"] }),
+        ),
+        false => default_at("/dev/pts"),
+    };
+    for mount in &mut mounts[at..] {
+        let target = Path::new(mount["destination"].as_str().unwrap_or_default());
+        if let Ok(inside) = target.strip_prefix(DEV) {
+            let staged = Path::new(STAGING).iter().chain(inside);
+            mount["destination"] = json!(staged.collect::<std::path::PathBuf>());
+        }
+    }
+    mounts.splice(at..at, default_at(DEV).into_iter().chain(pts));
+}
+
+/// Mounts the staged directory over `/dev`, inside the container. Returns whether there is one.
+pub(crate) fn reveal(spec: &Spec) -> Result<bool, String> {
+    let mut mounts = spec.mounts().iter().flatten();
+    if !mounts.any(|mount| mount.destination() == Path::new(STAGING)) {
+        return Ok(false);
+    }
+    // The staged mounts stay, hidden: unmounting a shared one would unmount on the host, too.
+    let (none, flags) = (None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC);
+    mount(Some(STAGING), DEV, none, flags, none)
+        .map_err(|err| format!("mount {DEV}: {}", err.desc()))?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn staged(mounts: &[(&str, &str)]) -> Vec<String> {
+        let mounts = mounts.iter().map(
+            |(kind, target)| json!({ "type": kind, "destination": target, "source": "/none" }),
+        );
+        let mut spec = json!({ "mounts": mounts.collect::<Vec<_>>() });
+        stage(&mut spec);
+        let mounts = spec["mounts"].as_array().unwrap().iter();
+        let targets = mounts.map(|mount| mount["destination"].as_str().unwrap().to_owned());
+        targets.collect()
+    }
+
+    #[test]
+    fn only_a_bound_dev_and_what_is_inside_it_are_staged() {
+        assert_eq!(
+            staged(&[("bind", "/dev"), ("bind", "/devel"), ("tmpfs", "/dev/shm")]),
+            [
+                "/dev",
+                "/dev/pts",
+                "/dev/.bound",
+                "/devel",
+                "/dev/.bound/shm"
+            ]
+        );
+        assert_eq!(
+            staged(&[("tmpfs", "/dev"), ("bind", "/dev/shm")]),
+            ["/dev", "/dev/shm"]
+        );
+    }
+}
