@@ -169,7 +169,15 @@ pub fn stream(
     content_type: &'static str,
     pieces: impl Stream<Item = Bytes> + Send + 'static,
 ) -> Answer {
-    let frames = pieces.map(|piece| Ok(Frame::data(piece)));
+    fallible_stream(content_type, pieces.map(Ok))
+}
+
+/// Like [`stream`], but an error aborts the connection.
+pub fn fallible_stream(
+    content_type: &'static str,
+    pieces: impl Stream<Item = Result<Bytes, BoxError>> + Send + 'static,
+) -> Answer {
+    let frames = pieces.map(|piece| piece.map(Frame::data));
     let mut answer = Response::new(StreamBody::new(frames).boxed_unsync());
     let content_type = HeaderValue::from_static(content_type);
     answer.headers_mut().insert(CONTENT_TYPE, content_type);

@@ -13,16 +13,14 @@ use swarm_agent::runtime::personal::{ByteStream, PathStat, UnpackOptions};
 use crate::answer::{self, Answer, Refusal, Reply, empty};
 use crate::call::Call;
 
-/// An archive on its way to the client. If it breaks off, it is short of its end, which readers notice.
+/// Streams an archive to the client. An error aborts the connection: many readers accept a tar file that ends early, so a
+/// response that ended normally would pass for a complete backup.
 pub fn archive(bytes: ByteStream) -> Answer {
-    let whole = bytes.take_while(|piece| {
-        if let Err(error) = piece {
-            tracing::warn!(%error, "an archive breaks off");
-        }
-        std::future::ready(piece.is_ok())
+    let pieces = bytes.map(|piece| {
+        let piece = piece.inspect_err(|error| tracing::warn!(%error, "cannot complete an archive"));
+        piece.map_err(Into::into)
     });
-    let pieces = whole.map(Result::unwrap_or_default);
-    answer::stream("application/x-tar", pieces)
+    answer::fallible_stream("application/x-tar", pieces)
 }
 
 /// What Go's os.FileMode has for a file's type and permissions.
