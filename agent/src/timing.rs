@@ -168,3 +168,6 @@ pub(crate) const RECEIVER_MAX: Duration = Duration::from_secs(15);
 /// Lines of a container that was removed wait so long for a receiver that is away. Longer: so much longer they take room
 /// that no listing shows.
 pub(crate) const RECEIVER_AWAY_MAX: Duration = Duration::from_secs(60);
+
+/// How long the removal of a volume or a container waits for its files to be deleted. The rest goes in the background.
+pub(crate) const DELETION_WAIT: Duration = Duration::from_secs(1);

@@ -565,9 +565,12 @@ async fn garbage_collection_spares_what_is_named_and_what_containers_use() {
     assert_eq!(runtime.wait(&config.owner).await.unwrap().code, 0);
     runtime.remove(&config.owner).await.unwrap();
     runtime.collect_garbage(&[]).await.unwrap();
-    for dir in ["layers", "blobs/sha256", "images", "downloads", "tmp"] {
+    for dir in ["layers", "blobs/sha256", "images", "downloads"] {
         assert_eq!(count(&host.config.root.join(dir)), 0, "{dir}");
     }
+    eventually("its files are deleted", || {
+        count(&host.config.root.join("tmp")) == 0
+    });
     eventually("no process is left", || host.processes().is_empty());
 }
 

@@ -286,7 +286,9 @@ pub async fn disk_usage(call: Call) -> Reply {
     }
     if wanted("volume") {
         for view in own.volumes() {
-            let size = own.volume_size(&view.volume.name).await?;
+            // As in Docker, -1 stands for a size that is not available.
+            let size = own.volume_size(&view.volume.name).await;
+            let size = size.map_or(json!(-1), |bytes| json!(bytes));
             let mut shown = volumes::shown(&view);
             shown["UsageData"] = json!({"Size": size, "RefCount": view.used_by.len()});
             volumes.push(shown);

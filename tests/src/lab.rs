@@ -635,12 +635,10 @@ impl Lab {
         )?;
         drop(namespaces);
         remove_cgroups()?;
-        match fs::remove_dir_all(lab_dir()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("removing {}", lab_dir().display()))
-            }
-            _ => Ok(()),
-        }
+        // `fs::remove_dir_all` recurses, and containers can nest directories deeper than a stack.
+        let removed = Command::new("rm").arg("-rf").arg(lab_dir()).status()?;
+        ensure!(removed.success(), "removing {}", lab_dir().display());
+        Ok(())
     }
 
     fn host(&self, name: &str) -> Result<&Host> {

@@ -14,8 +14,9 @@ use super::networks::network_error;
 use super::sandbox::{attachments_of, owner, sandbox_spec};
 use super::shared::{Shared, volumes_of};
 use super::steps::runtime_error;
+use super::volume_removal;
 use crate::owner::Owner;
-use crate::runtime::ContainerState;
+use crate::runtime::{ContainerState, deletion};
 
 /// Puts the containers of an earlier process together with what the runtime has, and goes on with them.
 pub(crate) async fn adopt(
@@ -38,10 +39,19 @@ pub(crate) async fn adopt(
     let reconciled = shared.dataplane.reconcile_own(bridges, sandboxes).await;
     reconciled.map_err(network_error)?;
     let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
-    for left in found.keys().filter(|owner| !known.contains(owner)) {
+    for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
+        // The record is written before the first start, so this one has lost it and may hold data.
+        if *state != ContainerState::Created {
+            tracing::error!(container = %left, "a container has no record; its files are kept");
+            continue;
+        }
         tracing::warn!(container = %left, "removing a container that was never finished");
         shared.runtime.remove(left).await.map_err(runtime_error)?;
     }
+    if let Err(error) = volume_removal::refresh_users(shared).await {
+        tracing::warn!(%error, "no volume can be removed");
+    }
+    deletion::start(shared.volumes.leftovers());
     let mut begun = Vec::new();
     for container in containers {
         let owner = owner(&container);

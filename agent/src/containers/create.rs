@@ -16,7 +16,7 @@ use super::roster::view;
 use super::sandbox::{config_without_network, owner};
 use super::shared::Shared;
 use super::steps::runtime_error;
-use super::{ContainerError, ContainerView};
+use super::{ContainerError, ContainerView, volume_removal};
 use crate::network::bridges;
 use crate::runtime::people::Image;
 
@@ -45,7 +45,7 @@ pub(crate) async fn create(
         let text = "can't create 'AutoRemove' container with restart policy";
         return Err(ContainerError::invalid(text));
     }
-    let _uses = shared.uses.read().await;
+    let uses = shared.uses.read().await;
     let networking = container.networking.take().unwrap_or_default();
     container.networking = Some(resolve_networking(shared, networking).await?);
     if let Some(host) = &mut container.host {
@@ -56,7 +56,7 @@ pub(crate) async fn create(
         }
     }
     let mut mounts = spec_mut(&mut container).mounts.clone();
-    add_mounts(shared, &mut mounts, &volumes_from, &image)?;
+    container.named_volumes = add_mounts(shared, &mut mounts, &volumes_from, &image)?;
 
     let id = ContainerId::random();
     container.name = shared.roster.reserve(&container.name, &id)?;
@@ -70,10 +70,9 @@ pub(crate) async fn create(
         if let Err(error) = shared.runtime.remove(&owner(&container)).await {
             tracing::warn!(%error, "a container that could not be made is not removed yet");
         }
-        shared.volumes.give_back(&id).await;
-        for name in anonymous {
-            let _ = shared.volumes.remove(&name).await;
-        }
+        drop(uses);
+        volume_removal::release(shared, &id).await;
+        volume_removal::remove_anonymous(shared, &anonymous, &id).await;
         shared.roster.remove(&id);
         return Err(error);
     }
@@ -109,7 +108,7 @@ async fn make(
         if new {
             shared.tell_volume(&volume.name, "create");
         }
-        if volume.anonymous && new {
+        if mount.source.is_empty() {
             anonymous.push(volume.name.clone());
         }
         mount.source = volume.name;
@@ -289,13 +288,16 @@ pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), Contain
     Ok(())
 }
 
-/// Adds the mounts of other containers, and volumes for what the image wants to keep.
+/// Adds the mounts of other containers, and volumes for what the image wants to keep. Returns the volumes that are mounted by
+/// name, here or in the container that a mount is taken from.
 fn add_mounts(
     shared: &Shared,
     mounts: &mut Vec<Mount>,
     volumes_from: &[String],
     image: &Image,
-) -> Result<(), ContainerError> {
+) -> Result<Vec<String>, ContainerError> {
+    let mut inherited_unnamed = Vec::new();
+    let own = mounts.len();
     for mount in mounts.iter() {
         let bind = mount.r#type() == MountType::Bind && !mount.create_source;
         if bind && std::fs::symlink_metadata(&mount.source).is_err() {
@@ -317,6 +319,7 @@ fn add_mounts(
             None => (from.as_str(), false),
         };
         let other = shared.roster.find(reference)?;
+        inherited_unnamed.extend(volume_removal::unnamed_volumes(&other.container));
         let theirs = other.container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in theirs.filter(|mount| mount.r#type() != MountType::Tmpfs) {
             if !mounts.iter().any(|own| own.target == mount.target) {
@@ -340,5 +343,10 @@ fn add_mounts(
             });
         }
     }
-    Ok(())
+    let named = mounts.iter().enumerate().filter(|(at, mount)| {
+        let is_unnamed =
+            mount.source.is_empty() || (*at >= own && inherited_unnamed.contains(&mount.source));
+        mount.r#type() == MountType::Volume && !is_unnamed
+    });
+    Ok(named.map(|(_, mount)| mount.source.clone()).collect())
 }

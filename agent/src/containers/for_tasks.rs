@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{ContainerPhase, Mount, MountType, Task, TaskState, Volume};
 
-use super::Containers;
 use super::task_view::{phase, told, view_of_task};
+use super::{Containers, volume_removal};
 use crate::tasks::board::TaskView;
 use crate::volumes::{TaskVolumes, name};
 
@@ -56,22 +56,13 @@ impl TaskVolumes for Containers {
 
     async fn give_back(&self, task: &Task) {
         let shared = self.shared();
-        shared.volumes.give_back(&ContainerId::from(&task.id)).await;
+        let id = ContainerId::from(&task.id);
+        volume_removal::release(shared, &id).await;
         let spec = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
         let mounts = spec.into_iter().flat_map(|spec| &spec.mounts);
-        for mount in
-            mounts.filter(|mount| mount.r#type() == MountType::Volume && mount.source.is_empty())
-        {
-            let name = name(task, mount);
-            if shared.volumes.get(&name).is_err() {
-                continue;
-            }
-            match shared.volumes.remove(&name).await {
-                Ok(()) => shared.tell_volume(&name, "destroy"),
-                Err(error) => {
-                    tracing::warn!(volume = %name, error = error.message, "a volume stays on this node")
-                }
-            }
-        }
+        let unnamed =
+            mounts.filter(|mount| mount.r#type() == MountType::Volume && mount.source.is_empty());
+        let unnamed: Vec<String> = unnamed.map(|mount| name(task, mount)).collect();
+        volume_removal::remove_anonymous(shared, &unnamed, &id).await;
     }
 }

@@ -104,6 +104,7 @@ impl Containers {
             roster: Roster::default(),
             execs: Execs::default(),
             events: EventLog::default(),
+            mounted_by_runtime: Default::default(),
             uses: Default::default(),
             cancel: CancellationToken::new(),
             loops: TaskTracker::new(),

@@ -28,6 +28,7 @@ mod task_view;
 #[cfg(test)]
 mod tests;
 mod view;
+mod volume_removal;
 mod volumes;
 
 pub use error::{ContainerError, ErrorKind};

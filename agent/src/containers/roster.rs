@@ -111,10 +111,15 @@ impl Roster {
         *self.tasks.lock() = Some(tasks);
     }
 
+    /// Returns the tasks of this node, including those without a container. Empty while the agent does not run.
+    pub fn tasks(&self) -> Vec<TaskView> {
+        let tasks = self.tasks.lock().clone();
+        tasks.map_or_else(Vec::new, |tasks| tasks())
+    }
+
     /// Everybody's.
     pub fn all(&self) -> Vec<ContainerView> {
-        let tasks = self.tasks.lock().clone();
-        let tasks = tasks.map_or_else(Vec::new, |tasks| tasks());
+        let tasks = self.tasks();
         let tasks = tasks.iter().filter_map(view_of_task);
         self.own().into_iter().map(view).chain(tasks).collect()
     }

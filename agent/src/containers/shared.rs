@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use swarm_proto::ContainerId;
+use parking_lot::Mutex;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{BridgeNetwork, Container, ContainerEndpoint, MountType};
 use tokio::sync::RwLock;
@@ -15,7 +15,7 @@ use super::execs::Execs;
 use super::kept::Kept;
 use super::networks::Networks;
 use super::roster::Roster;
-use super::volumes::{LOCAL, Volumes};
+use super::volumes::{LOCAL, Users, Volumes};
 use crate::attachments::Attachments;
 use crate::network::Dataplane;
 use crate::runtime::people::Images;
@@ -29,6 +29,8 @@ pub(crate) struct Shared {
     pub kept: Kept<Container>,
     pub roster: Roster,
     pub volumes: Volumes,
+    /// The containers that mounted each volume when the runtime was last asked.
+    pub mounted_by_runtime: Mutex<Users>,
     pub networks: Networks,
     pub execs: Execs,
     pub events: EventLog,
@@ -98,15 +100,6 @@ impl Shared {
             docker_id(&network.id),
             attributes,
         );
-    }
-
-    /// Containers that name this volume, those of tasks too.
-    pub fn users_of(&self, volume: &str) -> Vec<ContainerId> {
-        let all = self.roster.all().into_iter().map(|view| view.container);
-        let users = all.filter(|container| volumes_of(container).any(|name| name == volume));
-        users
-            .map(|container| ContainerId::from(&container.id))
-            .collect()
     }
 }
 

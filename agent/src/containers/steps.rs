@@ -14,7 +14,8 @@ use super::networks::network_error;
 use super::sandbox::{
     Mode, attach_request, container_config, link_names, mode, note, owner, sandbox_spec, stop_grace,
 };
-use super::shared::{Shared, volumes_of};
+use super::shared::Shared;
+use super::volume_removal;
 use crate::host_files::HostFiles;
 use crate::network::{NetworkError, Sandbox, bridges};
 use crate::owner::Owner;
@@ -409,23 +410,10 @@ pub(crate) async fn remove(
         }
         pause(attempt, &never).await;
     }
-    shared.volumes.give_back(&id).await;
+    volume_removal::release(shared, &id).await;
     if volumes {
-        let _uses = shared.uses.write().await;
-        for name in volumes_of(container) {
-            let anonymous = shared
-                .volumes
-                .get(name)
-                .is_ok_and(|volume| volume.anonymous);
-            let others = shared.users_of(name).into_iter().any(|user| user != id);
-            if anonymous && !others {
-                // The container is gone all the same.
-                match shared.volumes.remove(name).await {
-                    Ok(()) => shared.tell_volume(name, "destroy"),
-                    Err(error) => tracing::warn!(%error, "an anonymous volume stays"),
-                }
-            }
-        }
+        let unnamed = volume_removal::unnamed_volumes(container);
+        volume_removal::remove_anonymous(shared, &unnamed, &id).await;
     }
     shared.kept.remove(&id).await
 }

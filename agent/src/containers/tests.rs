@@ -277,6 +277,76 @@ async fn volumes_outlive_their_containers_and_anonymous_ones_go_with_them() {
 }
 
 #[tokio::test]
+async fn an_anonymous_volume_that_is_mounted_by_name_outlives_the_container() {
+    let host = Host::new();
+    let containers = host.open().await;
+    let first = with_mount("first", MountType::Volume, "");
+    containers.create(first).await.unwrap();
+    containers.remove("first", Remove::default()).await.unwrap();
+    let id = containers.volumes().remove(0).volume.name;
+    let reader = with_mount("reader", MountType::Volume, &id);
+    containers.create(reader).await.unwrap();
+    let mut heir = named("heir");
+    heir.volumes_from = vec!["reader".to_owned()];
+    containers.create(heir).await.unwrap();
+    for name in ["reader", "heir"] {
+        containers.remove(name, FORCE).await.unwrap();
+    }
+    assert!(containers.volume(&id).unwrap().path.is_dir());
+}
+
+#[test]
+fn a_record_without_a_list_of_named_volumes_is_judged_by_its_request() {
+    let mut container = with_mount("old", MountType::Volume, "0123abcd").container;
+    assert_eq!(volume_removal::unnamed_volumes(&container), ["0123abcd"]);
+    container.docker_config = json!({ "HostConfig": { "Binds": ["0123abcd:/data"] } }).to_string();
+    assert!(volume_removal::unnamed_volumes(&container).is_empty());
+}
+
+#[tokio::test]
+async fn a_volume_is_in_use_while_the_runtime_has_a_container_that_mounts_it() {
+    let host = Host::new();
+    let containers = host.open().await;
+    let new = with_mount("db", MountType::Volume, "data");
+    let id = containers.create(new).await.unwrap().container.id.clone();
+    containers.start("db").await.unwrap();
+    containers.close().await;
+    // Only the runtime knows of it, as of a task while the agent does not run.
+    std::fs::remove_file(host.dir.path().join("containers/containers").join(&id)).unwrap();
+    let containers = host.open().await;
+    assert_eq!(
+        containers.volume("data").unwrap().used_by,
+        [id.as_str().into()]
+    );
+    let error = containers.remove_volume("data", true).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Conflict);
+    host.runtime
+        .change(|state| drop(state.containers.remove(&id)));
+    let pruned = containers.prune_volumes(|_| true).await.unwrap();
+    assert_eq!(pruned.removed, ["data"]);
+}
+
+#[tokio::test]
+async fn a_volume_is_in_use_as_soon_as_a_task_has_taken_it() {
+    use crate::volumes::TaskVolumes as _;
+    let host = Host::new();
+    let containers = host.open().await;
+    let task = swarm_proto::v1::Task {
+        id: "task".to_owned(),
+        ..Default::default()
+    };
+    let mount = Mount {
+        source: "data".to_owned(),
+        ..Mount::default()
+    };
+    containers.take(&task, &mount).await.unwrap();
+    let error = containers.remove_volume("data", false).await.unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Conflict);
+    containers.give_back(&task).await;
+    containers.remove_volume("data", false).await.unwrap();
+}
+
+#[tokio::test]
 async fn what_cannot_be_made_leaves_nothing() {
     let host = Host::new();
     let containers = host.open().await;

@@ -1,11 +1,12 @@
 //! Volumes of this node: directories that outlive containers.
 //!
 //! One with options is a mount of its own (a disk, NFS, another directory), made when its first container starts and ended
-//! with the last. Volumes are owned here alone; who uses which is known from the containers' records.
+//! with the last. Only [`super::volume_removal`] removes one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::ToSocketAddrs as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -14,10 +15,12 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use parking_lot::Mutex;
 use rand::Rng as _;
 use swarm_proto::ContainerId;
+use swarm_proto::id::{docker_id, random_id};
 use swarm_proto::v1::Volume;
 
 use super::ContainerError;
 use super::kept::Kept;
+use crate::runtime::tree;
 
 /// The only driver.
 pub(crate) const LOCAL: &str = "local";
@@ -25,14 +28,21 @@ pub(crate) const LOCAL: &str = "local";
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// A volume's name is a directory's.
 const NAME_MAX: usize = 255;
+/// Prefix of the directory of a removed volume until its files are deleted. No volume name starts with a dot.
+const REMOVED: &str = ".removed-";
+
+/// The containers that use each volume, by volume name.
+pub(crate) type Users = BTreeMap<String, BTreeSet<ContainerId>>;
 
 /// All of them.
 pub(crate) struct Volumes {
     dir: PathBuf,
     kept: Kept<Volume>,
     known: Mutex<BTreeMap<String, Volume>>,
-    /// Who has each mounted; held while one is mounted or unmounted.
-    mounted: tokio::sync::Mutex<BTreeMap<String, BTreeSet<ContainerId>>>,
+    /// The containers that have taken each volume and have not given it back.
+    taken: Mutex<Users>,
+    /// Serialises mounting, unmounting and removal.
+    mounting: tokio::sync::Mutex<()>,
 }
 
 impl Volumes {
@@ -43,7 +53,8 @@ impl Volumes {
             dir,
             kept,
             known: Mutex::new(known.collect()),
-            mounted: tokio::sync::Mutex::default(),
+            taken: Mutex::default(),
+            mounting: tokio::sync::Mutex::default(),
         }
     }
 
@@ -103,25 +114,57 @@ impl Volumes {
         Ok((volume, true))
     }
 
-    /// Removes it with all that is in it. Nobody uses it.
-    pub async fn remove(&self, name: &str) -> Result<(), ContainerError> {
-        let mut mounted = self.mounted.lock().await;
-        let path = self.path(name);
-        let dir = self.dir.join(name);
-        let removed = blocking(move || {
-            unmount(&path)?;
-            match std::fs::remove_dir_all(&dir) {
+    /// Returns the name of the volume that contains `path`.
+    pub fn name_at<'a>(&self, path: &'a Path) -> Option<&'a str> {
+        path.strip_prefix(&self.dir).ok()?.iter().next()?.to_str()
+    }
+
+    /// Returns the containers that have taken each volume.
+    pub fn taken(&self) -> Users {
+        self.taken.lock().clone()
+    }
+
+    /// Forgets a volume and renames its directory, which the caller deletes. A crash leaves the volume whole
+    /// or gone.
+    ///
+    /// # Errors
+    /// A container has taken it, or another file system is mounted inside it.
+    pub(super) async fn detach(&self, name: &str) -> Result<PathBuf, ContainerError> {
+        let _mounting = self.mounting.lock().await;
+        if let Some(users) = self.taken.lock().get(name) {
+            return Err(in_use(name, users));
+        }
+        let (data, dir) = (self.path(name), self.dir.join(name));
+        let removed = self.dir.join(format!("{REMOVED}{}", random_id()));
+        let target = removed.clone();
+        let detached = blocking(move || {
+            unmount(&data)?;
+            if let Some(point) = mount_points(&dir)?.into_iter().next() {
+                return Ok(Some(point));
+            }
+            match std::fs::rename(&dir, &target) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(()),
+                _ => Ok(None),
             }
         });
-        removed
-            .await
-            .map_err(|error| cannot("remove", name, &error))?;
-        mounted.remove(name);
+        let mounted = detached.await;
+        if let Some(point) = mounted.map_err(|error| cannot("remove", name, &error))? {
+            return Err(ContainerError::conflict(format!(
+                "remove {name}: volume is in use - a file system is mounted at {}; unmount it first",
+                point.display()
+            )));
+        }
         self.kept.remove(name).await?;
         self.known.lock().remove(name);
-        Ok(())
+        Ok(removed)
+    }
+
+    /// Returns the directories of removed volumes that an earlier process did not finish deleting.
+    pub(super) fn leftovers(&self) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let removed =
+            entries.filter(|entry| entry.file_name().as_bytes().starts_with(REMOVED.as_bytes()));
+        removed.map(|entry| entry.path()).collect()
     }
 
     /// Makes it ready for a container that starts; returns where it is. One that was removed by hand is made again.
@@ -133,7 +176,7 @@ impl Volumes {
         let volume = self.get(name)?;
         let options = Options::parse(&volume)?;
         let path = self.path(name);
-        let mut mounted = self.mounted.lock().await;
+        let _mounting = self.mounting.lock().await;
         let there = path.clone();
         let made = blocking(move || {
             std::fs::create_dir_all(&there)?;
@@ -148,18 +191,17 @@ impl Volumes {
                 path.display()
             ))
         })?;
-        mounted
-            .entry(name.to_owned())
-            .or_default()
-            .insert(container.clone());
+        let mut taken = self.taken.lock();
+        let users = taken.entry(name.to_owned()).or_default();
+        users.insert(container.clone());
         Ok(path)
     }
 
     /// The container that has taken these does not run any more. A mount that resists stays until the next one ends.
     pub async fn give_back(&self, container: &ContainerId) {
-        let mut mounted = self.mounted.lock().await;
+        let _mounting = self.mounting.lock().await;
         let mut unused = Vec::new();
-        mounted.retain(|name, users| {
+        self.taken.lock().retain(|name, users| {
             if users.remove(container) && users.is_empty() {
                 unused.push(name.clone());
             }
@@ -181,9 +223,18 @@ impl Volumes {
     pub async fn size(&self, name: &str) -> Result<u64, ContainerError> {
         self.get(name)?;
         let path = self.path(name);
-        let size = blocking(move || size_of(&path)).await;
+        let size = blocking(move || tree::size(&path)).await;
         size.map_err(|error| cannot("size", name, &error))
     }
+}
+
+/// Docker's error for a volume that has users.
+pub(super) fn in_use(name: &str, users: &BTreeSet<ContainerId>) -> ContainerError {
+    let users: Vec<String> = users.iter().map(|id| docker_id(id)).collect();
+    ContainerError::conflict(format!(
+        "remove {name}: volume is in use - [{}]",
+        users.join(", ")
+    ))
 }
 
 fn cannot(what: &str, name: &str, error: &io::Error) -> ContainerError {
@@ -366,39 +417,27 @@ fn unmount(path: &Path) -> io::Result<()> {
 }
 
 fn is_mounted(path: &Path) -> io::Result<bool> {
-    let Ok(path) = path.canonicalize() else {
-        return Ok(false);
-    };
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    // The kernel writes a space as \040; volumes' names have none, directories above them may.
-    let path = path
-        .to_string_lossy()
-        .replace('\\', "\\134")
-        .replace(' ', "\\040");
-    Ok(table
-        .lines()
-        .any(|line| line.split(' ').nth(4) == Some(&path)))
+    let points = mount_points(path)?;
+    Ok(real_path(path).is_some_and(|path| points.contains(&path)))
 }
 
-/// Without what is mounted in it, links counted once.
-fn size_of(path: &Path) -> io::Result<u64> {
-    use std::os::unix::fs::MetadataExt as _;
-    let (mut size, mut seen, mut dirs) = (0, BTreeSet::new(), vec![path.to_owned()]);
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(dir)? {
-            let entry = entry?;
-            // A file may go meanwhile.
-            let Ok(about) = entry.metadata() else {
-                continue;
-            };
-            if about.is_dir() {
-                dirs.push(entry.path());
-            } else if about.nlink() == 1 || seen.insert((about.dev(), about.ino())) {
-                size += about.len();
-            }
-        }
-    }
-    Ok(size)
+/// Resolves the links above `path`. A link at `path` itself stays: what it points to is not the volume's to unmount.
+fn real_path(path: &Path) -> Option<PathBuf> {
+    Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
+}
+
+/// Returns the mount points at and below `path`.
+fn mount_points(path: &Path) -> io::Result<Vec<PathBuf>> {
+    let Some(path) = real_path(path) else {
+        return Ok(Vec::new());
+    };
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    let table = String::from_utf8_lossy(&table);
+    let points = table.lines().filter_map(|line| line.split(' ').nth(4));
+    // The kernel writes a space as \040; volumes' names have none, directories above them may.
+    let points =
+        points.map(|point| PathBuf::from(point.replace("\\040", " ").replace("\\134", "\\")));
+    Ok(points.filter(|point| point.starts_with(&path)).collect())
 }
 
 #[cfg(test)]

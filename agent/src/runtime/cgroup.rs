@@ -145,18 +145,28 @@ pub(super) fn freeze(group: &str, frozen: bool) -> io::Result<()> {
     Err(io::Error::other(text))
 }
 
+/// Returns `dir` and all groups nested in it, each before its children.
+fn nested_groups(dir: &Path) -> Vec<PathBuf> {
+    let (mut groups, mut todo) = (Vec::new(), vec![dir.to_owned()]);
+    while let Some(group) = todo.pop() {
+        let entries = fs::read_dir(&group).into_iter().flatten().flatten();
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        todo.extend(children.map(|entry| entry.path()));
+        groups.push(group);
+    }
+    groups
+}
+
 /// The processes in a directory of a hierarchy and below it.
 fn processes_in(dir: &Path) -> io::Result<BTreeSet<i32>> {
-    let text = match fs::read_to_string(dir.join("cgroup.procs")) {
-        Err(err) if is_gone(&err) => return Ok(BTreeSet::new()),
-        other => other?,
-    };
-    let listed = text.lines().filter_map(|line| line.parse().ok());
-    let mut pids: BTreeSet<i32> = listed.filter(|pid| *pid > 0).collect();
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            pids.extend(processes_in(&entry.path())?);
-        }
+    let mut pids = BTreeSet::new();
+    for group in nested_groups(dir) {
+        let text = match fs::read_to_string(group.join("cgroup.procs")) {
+            Err(err) if is_gone(&err) => continue,
+            other => other?,
+        };
+        let listed = text.lines().filter_map(|line| line.parse::<i32>().ok());
+        pids.extend(listed.filter(|pid| *pid > 0));
     }
     Ok(pids)
 }
@@ -219,20 +229,13 @@ pub(super) fn remove(group: &str) -> Result<(), RuntimeError> {
 }
 
 fn remove_dir(dir: &Path) -> io::Result<()> {
-    let entries = match fs::read_dir(dir) {
-        Err(err) if is_gone(&err) => return Ok(()),
-        other => other?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            remove_dir(&entry.path())?;
+    for group in nested_groups(dir).iter().rev() {
+        match fs::remove_dir(group) {
+            Err(err) if is_gone(&err) => {}
+            other => other?,
         }
     }
-    match fs::remove_dir(dir) {
-        Err(err) if is_gone(&err) => Ok(()),
-        other => other,
-    }
+    Ok(())
 }
 
 fn is_gone(err: &io::Error) -> bool {

@@ -5,6 +5,7 @@
 
 mod attach;
 mod cgroup;
+pub(crate) mod deletion;
 mod exec;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -20,7 +21,7 @@ pub mod personal;
 mod shim;
 mod spec;
 mod stats;
-mod tree;
+pub(crate) mod tree;
 
 pub use images::people;
 pub use images::pull::ImageLimits;

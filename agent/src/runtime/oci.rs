@@ -7,6 +7,7 @@
 
 mod etc;
 mod images;
+mod in_use;
 mod make;
 mod personal;
 mod remove;
@@ -235,8 +236,7 @@ impl OciRuntime {
     /// The container's directory, if it has been made completely.
     fn existing(&self, owner: &Owner) -> Result<PathBuf, RuntimeError> {
         let dir = self.dir(owner);
-        let is_complete = || dir.join(names::READY).exists() || personal::is_laid_out(&dir);
-        match swarm_proto::id::is_id(owner.as_str()) && is_complete() {
+        match swarm_proto::id::is_id(owner.as_str()) && in_use::is_complete(&dir) {
             true => Ok(dir),
             false => Err(RuntimeError::NotFound(owner.clone())),
         }
@@ -410,7 +410,11 @@ impl Runtime for OciRuntime {
         for owner in found {
             if let Ok(dir) = self.existing(&owner) {
                 let state = self.state(&owner, &dir);
-                let owner = record::load(&dir).map_or(owner, |shim| shim.owner());
+                // By the marker, not by the record: the agent removes a task's container that it does not know.
+                let owner = match personal::is_laid_out(&dir) {
+                    true => Owner::Container(owner.as_str().into()),
+                    false => owner,
+                };
                 containers.push(Container { owner, state });
                 continue;
             }
@@ -487,13 +491,7 @@ impl Runtime for OciRuntime {
         let (store, dir) = (self.store.clone(), self.config.root.join("containers"));
         let (root, unused_for) = (self.config.root.clone(), self.config.images.unused_for);
         let swept = blocking(move || {
-            let (mut configs, mut layers) = (BTreeSet::new(), BTreeSet::new());
-            for entry in fs::read_dir(dir)? {
-                if let Ok(shim) = record::load(&entry?.path()) {
-                    configs.insert(shim.image_config);
-                    layers.extend(shim.diff_ids);
-                }
-            }
+            let used_now = in_use::InUse::read(&dir)?;
             let disk = nix::sys::statvfs::statvfs(&root)?;
             // As df counts: without what the file system keeps for itself.
             let left = disk.blocks_available() as f64;
@@ -502,7 +500,7 @@ impl Runtime for OciRuntime {
                 true => Duration::ZERO,
                 false => unused_for,
             };
-            store.sweep(&references, &configs, &layers, unused_for)
+            store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
         })
         .await?;
         // A layer may have a hundred thousand files: nobody waits for their removal.

@@ -226,6 +226,9 @@ pub trait PersonalRuntime: Runtime {
     /// Bytes of what it has changed in its file system, and of that file system as a whole.
     async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError>;
 
+    /// Returns the host paths that each container on this node mounts, those of tasks included.
+    async fn bind_sources(&self) -> Result<BTreeMap<Owner, Vec<PathBuf>>, RuntimeError>;
+
     /// What is at a path in it. Works whether it runs or not, as do the next three; none leaves the container's root.
     async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError>;
 

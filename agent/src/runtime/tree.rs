@@ -4,15 +4,17 @@
 //! Errors name the path inside the tree. Blocking; touches only the tree.
 
 use std::collections::{HashSet, VecDeque};
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use std::rc::Rc;
 
 use nix::dir::{Dir, Type};
-use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
+use nix::errno::Errno;
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat2, readlinkat, renameat};
 use nix::sys::stat::{FchmodatFlags, FileStat, Mode, fchmodat, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
@@ -26,6 +28,15 @@ pub(super) fn is_removed(stat: &FileStat) -> bool {
 
 /// Links on the way to one file, as the kernel limits them.
 const MAX_LINKS: usize = 40;
+
+/// The deepest level that is measured, archived or compared. Removal has no limit.
+pub(super) const DEPTH_MAX: usize = 1000;
+
+/// The levels that [`remove`] keeps open.
+const OPEN_LEVELS: usize = 32;
+
+/// The largest size that is reported, 1 PiB, so that sums of sizes cannot overflow.
+const SIZE_MAX: u64 = 1 << 50;
 
 /// Opens what is at `path`, through links.
 pub(super) fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
@@ -135,46 +146,80 @@ pub(super) fn make_dirs(
     }
 }
 
-/// Removes a directory with all that is in it. Not by recursion: containers can nest directories deeper than a stack.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
+/// Opens a subdirectory without following a symbolic link or entering another mount.
+fn open_child(dir: impl AsFd, name: &Path) -> nix::Result<OwnedFd> {
+    let how = OpenHow::new()
+        .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
+        .resolve(ResolveFlag::RESOLVE_NO_XDEV);
+    openat2(dir, name, how)
+}
+
+/// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
+///
+/// A subtree below [`OPEN_LEVELS`] is first renamed to the top. The walk never opens `..`, which a running container can
+/// redirect and which costs the kernel one step per level inside a bind mount.
+///
+/// # Errors
+/// `EXDEV` at a mount point: the files of another mount are never removed.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let mut dir = nix::fcntl::open(path, flags, Mode::empty())?;
-    // The way down from `path`: each directory's name, and those in it that are still to be removed.
-    let mut way = vec![(CString::default(), remove_files(&dir)?)];
-    while let Some((_, below)) = way.last_mut() {
-        if let Some(name) = below.pop() {
-            dir = openat(&dir, name.as_c_str(), flags, Mode::empty())?;
-            way.push((name, remove_files(&dir)?));
-        } else if let Some((name, _)) = way.pop()
-            && !way.is_empty()
-        {
-            dir = openat(&dir, "..", flags, Mode::empty())?;
-            unlinkat(&dir, name.as_c_str(), UnlinkatFlags::RemoveDir)?;
+    let top = nix::fcntl::open(path, flags, Mode::empty())?;
+    let mut levels = vec![Level::emptied(top, PathBuf::new())?];
+    while let Some(level) = levels.last_mut() {
+        let Some(name) = level.subdirectories.pop() else {
+            if let (Some(done), Some(parent)) = (levels.pop(), levels.last()) {
+                unlinkat(&parent.dir, &done.name, UnlinkatFlags::RemoveDir)?;
+            }
+            continue;
+        };
+        let parent = &levels[levels.len() - 1].dir;
+        if levels.len() >= OPEN_LEVELS {
+            let moved = PathBuf::from(swarm_proto::id::random_id());
+            // Fails across a quota project or a subvolume; such a subtree is removed in place.
+            if renameat(parent, &name, &levels[0].dir, &moved).is_ok() {
+                levels[0].subdirectories.push(moved);
+                continue;
+            }
         }
+        let level = Level::emptied(open_child(parent, &name)?, name)?;
+        levels.push(level);
     }
     std::fs::remove_dir(path)
 }
 
-/// Removes what is in a directory but the directories, which it returns.
-fn remove_files(dir: &OwnedFd) -> io::Result<Vec<CString>> {
-    let mut directories = Vec::new();
-    let mut entries = Dir::openat(dir, ".", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?;
-    for entry in entries.iter() {
-        let entry = entry?;
-        let name = entry.file_name();
-        if matches!(name.to_bytes(), b"." | b"..") {
-            continue;
+/// An open directory that [`remove`] is working in.
+struct Level {
+    dir: OwnedFd,
+    /// Its name in its parent.
+    name: PathBuf,
+    subdirectories: Vec<PathBuf>,
+}
+
+impl Level {
+    /// Unlinks everything in `dir` except its subdirectories.
+    fn emptied(dir: OwnedFd, name: PathBuf) -> io::Result<Self> {
+        let mut subdirectories = Vec::new();
+        for entry in Dir::from_fd(dir.try_clone()?)?.iter() {
+            let entry = entry?;
+            let name = Path::new(OsStr::from_bytes(entry.file_name().to_bytes()));
+            if matches!(name.as_os_str().as_bytes(), b"." | b"..") {
+                continue;
+            }
+            let is_dir = match entry.file_type() {
+                Some(kind) => kind == Type::Directory,
+                None => kind(&fstatat(&dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
+            };
+            match is_dir {
+                true => subdirectories.push(name.to_owned()),
+                false => unlinkat(&dir, name, UnlinkatFlags::NoRemoveDir)?,
+            }
         }
-        let is_dir = match entry.file_type() {
-            Some(kind) => kind == Type::Directory,
-            None => kind(&fstatat(dir, name, AtFlags::AT_SYMLINK_NOFOLLOW)?) == libc::S_IFDIR,
-        };
-        match is_dir {
-            true => directories.push(name.to_owned()),
-            false => unlinkat(dir, name, UnlinkatFlags::NoRemoveDir)?,
-        }
+        Ok(Self {
+            dir,
+            name,
+            subdirectories,
+        })
     }
-    Ok(directories)
 }
 
 /// The names in a directory, in order.
@@ -193,31 +238,46 @@ pub(super) fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Bytes of the files in a directory and below it, each once.
-pub(super) fn size(dir: &Path) -> io::Result<u64> {
-    let root = OwnedFd::from(File::open(dir)?);
-    let (mut bytes, mut linked) = (0, HashSet::new());
-    let mut todo = vec![PathBuf::new()];
-    while let Some(dir) = todo.pop() {
-        let files = match open_dir(&root, &dir) {
-            // Gone meanwhile: a container may be running.
-            Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => continue,
+/// Returns the bytes in a directory tree, counting hard links once. Skips other mounts and anything below [`DEPTH_MAX`].
+pub(crate) fn size(dir: &Path) -> io::Result<u64> {
+    let (mut bytes, mut linked) = (0_u64, HashSet::new());
+    let root = Rc::new(OwnedFd::from(File::open(dir)?));
+    let mut todo = vec![(root, PathBuf::from("."), 0)];
+    while let Some((parent, name, depth)) = todo.pop() {
+        let dir = match open_child(&*parent, &name) {
+            // A mount point, or a running container has removed or replaced it.
+            Err(Errno::EXDEV | Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
+            other => Rc::new(other?),
+        };
+        let names = match list(&*dir) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         };
-        for name in list(&files)? {
-            let stat = match fstatat(&files, &name, AtFlags::AT_SYMLINK_NOFOLLOW) {
-                Err(nix::Error::ENOENT) => continue,
+        for name in names {
+            let stat = match fstatat(&*dir, &name, AtFlags::AT_SYMLINK_NOFOLLOW) {
+                Err(Errno::ENOENT) => continue,
                 other => other?,
             };
-            let first = stat.st_nlink < 2 || linked.insert(stat.st_ino);
             match kind(&stat) {
-                libc::S_IFDIR => todo.push(dir.join(name)),
-                libc::S_IFREG | libc::S_IFLNK if first => bytes += stat.st_size.unsigned_abs(),
+                libc::S_IFDIR if depth < DEPTH_MAX => todo.push((dir.clone(), name, depth + 1)),
+                libc::S_IFREG | libc::S_IFLNK
+                    if stat.st_nlink < 2 || linked.insert(stat.st_ino) =>
+                {
+                    // A few sparse files can exceed the range.
+                    bytes = bytes.saturating_add(stat.st_size.unsigned_abs());
+                }
                 _ => {}
             }
         }
     }
-    Ok(bytes)
+    Ok(bytes.min(SIZE_MAX))
+}
+
+/// The error of a walk that has reached [`DEPTH_MAX`].
+pub(super) fn too_deep() -> io::Error {
+    io::Error::other(format!(
+        "too many levels of directories: at most {DEPTH_MAX} are supported; flatten or remove the deeper ones"
+    ))
 }
 
 /// The file type in a mode: `S_IFDIR` and the like.
@@ -245,30 +305,39 @@ fn relative(path: &Path) -> &Path {
     }
 }
 
+/// Creates `levels` nested directories in `top`, each with a file of one byte.
+#[cfg(test)]
+pub(crate) fn nest(top: &Path, levels: usize) {
+    use std::io::Write as _;
+    let mut at = OwnedFd::from(File::open(top).unwrap());
+    for _ in 0..levels {
+        mkdirat(&at, "a", Mode::S_IRWXU).unwrap();
+        at = open_child(&at, Path::new("a")).unwrap();
+        let file = nix::fcntl::openat(&at, "f", OFlag::O_CREAT | OFlag::O_WRONLY, Mode::S_IRWXU);
+        File::from(file.unwrap()).write_all(b"x").unwrap();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::sys::resource::{Resource, getrlimit, setrlimit};
     use std::fs;
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn a_tree_with_more_levels_than_descriptors_is_removed() {
-        let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        setrlimit(Resource::RLIMIT_NOFILE, 200, hard).unwrap();
+    fn a_deep_tree_is_measured_to_the_limit_and_removed_whole() {
         let dir = tempfile::tempdir().unwrap();
-        let top = dir.path().join("top");
-        fs::create_dir(&top).unwrap();
-        let mut at = OwnedFd::from(File::open(&top).unwrap());
-        for _ in 0..2_000 {
-            let flags = OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-            mkdirat(&at, "a", Mode::S_IRWXU).unwrap();
-            let below = openat(&at, "a", flags, Mode::empty()).unwrap();
-            at = below;
+        let (top, outside) = (dir.path().join("top"), dir.path().join("outside"));
+        for dir in [&top, &outside, &top.join("b")] {
+            fs::create_dir(dir).unwrap();
         }
-        nix::unistd::symlinkat("/", &at, "link").unwrap();
+        fs::write(outside.join("kept"), "").unwrap();
+        nest(&top, 5_000);
+        assert_eq!(size(&top).unwrap(), DEPTH_MAX as u64);
+        nest(&top.join("b"), 100);
+        symlink(&outside, top.join("a/a/link")).unwrap();
         remove(&top).unwrap();
-        assert!(!top.exists());
+        assert!(!top.exists() && outside.join("kept").exists());
     }
 
     #[test]

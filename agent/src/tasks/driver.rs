@@ -117,6 +117,8 @@ struct Driver {
     deps: Arc<Deps>,
     machine: Machine,
     wanted: watch::Receiver<Wanted>,
+    /// The wanted task with its templates expanded, which is the only form that steps and the board get.
+    expanded: Result<Arc<Task>, String>,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
     /// What steps have to say before they are done.
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
@@ -143,8 +145,10 @@ pub(crate) async fn drive(
 ) -> bool {
     let stop = CancellationToken::new();
     let id = TaskId::from(&wanted.borrow().task.id);
+    let expanded = expand(&deps, &wanted.borrow().task);
     let mut driver = Driver {
         id,
+        expanded,
         deps,
         machine,
         wanted,
@@ -187,8 +191,14 @@ pub(crate) async fn drive(
 }
 
 impl Driver {
+    /// Returns the expanded task, or the assigned one if its templates are invalid.
+    fn task(&self) -> Arc<Task> {
+        (self.expanded.clone()).unwrap_or_else(|_| self.wanted.borrow().task.clone())
+    }
+
     fn take_wish(&mut self) {
         let wanted = self.wanted.borrow_and_update().clone();
+        self.expanded = expand(&self.deps, &wanted.task);
         let wish = Wish::of(&wanted.task, wanted.removed);
         let actions = self.machine.on(Event::Wanted(wish));
         self.perform_all(actions);
@@ -237,7 +247,7 @@ impl Driver {
         }
         status.timestamp = Some(self.since.1);
         let now = TaskView {
-            task: self.wanted.borrow().task.clone(),
+            task: self.task(),
             status,
             running: self.machine.is_running(),
         };
@@ -258,7 +268,7 @@ impl Driver {
     }
 
     fn perform(&mut self, action: Action) {
-        let task = self.wanted.borrow().task.clone();
+        let task = self.task();
         let deps = self.deps.clone();
         let owner = Owner::Task(self.id.clone());
         match action {
@@ -306,9 +316,9 @@ impl Driver {
                 });
             }
             Action::Create => {
-                let sandbox = self.sandbox.lock().clone();
+                let (sandbox, expanded) = (self.sandbox.lock().clone(), self.expanded.clone());
                 self.step("create", async move {
-                    Done::Event(match create(&deps, &task, sandbox).await {
+                    Done::Event(match create(&deps, expanded, sandbox).await {
                         Ok(()) => Event::Created,
                         Err(failure) => Event::PrepareFailed(Prepare::Container, failure),
                     })
@@ -431,10 +441,7 @@ impl Driver {
                         }
                         match deps.runtime.remove(&owner).await {
                             Ok(()) | Err(RuntimeError::NotFound(_)) => {
-                                let filled = filled_in(&deps, &task);
-                                deps.volumes
-                                    .give_back(filled.as_ref().unwrap_or(&task))
-                                    .await;
+                                deps.volumes.give_back(&task).await;
                                 return Done::Event(Event::ContainerRemoved);
                             }
                             Err(error) => {
@@ -632,7 +639,7 @@ fn in_host_network(task: &Task) -> bool {
 }
 
 /// The task with the placeholders in its spec replaced by what they mean here.
-fn filled_in(deps: &Deps, task: &Task) -> Result<Task, String> {
+fn expand(deps: &Deps, task: &Arc<Task>) -> Result<Arc<Task>, String> {
     let mut container = container_spec(task)?.clone();
     let place = Placeholders {
         task,
@@ -640,9 +647,12 @@ fn filled_in(deps: &Deps, task: &Task) -> Result<Task, String> {
         node: &deps.description.borrow(),
     };
     template::expand(&mut container, place)?;
-    let mut filled = task.clone();
+    if container == *container_spec(task)? {
+        return Ok(task.clone());
+    }
+    let mut filled = Task::clone(task);
     filled.spec.get_or_insert_default().container = Some(container);
-    Ok(filled)
+    Ok(Arc::new(filled))
 }
 
 /// The task's secrets and configs. They go from a manager's memory to the container's, and are kept nowhere else.
@@ -686,9 +696,13 @@ async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailu
     Ok(files)
 }
 
-async fn create(deps: &Deps, task: &Task, sandbox: Option<Sandbox>) -> Result<(), StepFailure> {
+async fn create(
+    deps: &Deps,
+    task: Result<Arc<Task>, String>,
+    sandbox: Option<Sandbox>,
+) -> Result<(), StepFailure> {
     let sandbox = sandbox.ok_or_else(|| invalid("the sandbox is missing".to_owned()))?;
-    let task = filled_in(deps, task).map_err(invalid)?;
+    let task = task.map_err(invalid)?;
     let mut config = container_config(&task, &sandbox).map_err(invalid)?;
     if in_host_network(&task) {
         let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;

@@ -12,6 +12,8 @@ use crate::containers::create::{check_endpoint, resolve_network};
 use crate::containers::networks::PREDEFINED;
 use crate::containers::request::Change;
 use crate::containers::sandbox::attachments_of;
+use crate::containers::volume_removal;
+use crate::containers::volumes::Users;
 use crate::containers::{
     ContainerError, ContainerView, ErrorKind, NetworkDriver, NetworkView, Pruned, VolumeView,
 };
@@ -24,8 +26,9 @@ impl Containers {
     /// All volumes, by name.
     #[must_use]
     pub fn volumes(&self) -> Vec<VolumeView> {
+        let users = volume_removal::users(&self.0);
         let all = self.0.volumes.all().into_iter();
-        all.map(|volume| self.volume_view(volume)).collect()
+        all.map(|volume| self.volume_view(volume, &users)).collect()
     }
 
     /// One of them.
@@ -34,7 +37,7 @@ impl Containers {
     /// "get x: no such volume"
     pub fn volume(&self, name: &str) -> Result<VolumeView> {
         let volume = self.0.volumes.get(name)?;
-        Ok(self.volume_view(volume))
+        Ok(self.volume_view(volume, &volume_removal::users(&self.0)))
     }
 
     /// Makes a volume; an empty name = a random one (it is anonymous then). One that is there with the same driver and options is fine.
@@ -50,7 +53,8 @@ impl Containers {
             }
             Ok(volume)
         });
-        Ok(self.volume_view(made.await?))
+        let made = made.await?;
+        Ok(self.volume_view(made, &volume_removal::users(&self.0)))
     }
 
     /// Removes it with all that is in it. With `force`, one that is not there is fine.
@@ -58,19 +62,11 @@ impl Containers {
     /// # Errors
     /// A container has it: "remove x: volume is in use - [id]".
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
-        let _uses = self.0.uses.write().await;
-        if let Err(error) = self.0.volumes.get(name) {
-            return if force { Ok(()) } else { Err(error) };
+        let (shared, name) = (self.0.clone(), name.to_owned());
+        match whole(async move { volume_removal::remove(&shared, &name, None).await }).await {
+            Err(error) if force && error.kind == ErrorKind::NotFound => Ok(()),
+            removed => removed,
         }
-        let users = self.0.users_of(name);
-        if !users.is_empty() {
-            let users: Vec<String> = users.iter().map(|id| docker_id(id)).collect();
-            let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
-            return Err(ContainerError::conflict(text));
-        }
-        self.0.volumes.remove(name).await?;
-        self.0.tell_volume(name, "destroy");
-        Ok(())
     }
 
     /// Removes volumes that no container has and that `chosen` says yes to.
@@ -81,6 +77,7 @@ impl Containers {
         &self,
         chosen: impl Fn(&VolumeView) -> bool + Send + Sync,
     ) -> Result<Pruned> {
+        volume_removal::refresh_users(&self.0).await?;
         let mut pruned = Pruned::default();
         for view in self.volumes() {
             if !view.used_by.is_empty() || !chosen(&view) {
@@ -331,10 +328,11 @@ impl Containers {
         is_done
     }
 
-    fn volume_view(&self, volume: Volume) -> VolumeView {
+    fn volume_view(&self, volume: Volume, users: &Users) -> VolumeView {
+        let used_by = users.get(&volume.name).into_iter().flatten();
         VolumeView {
             path: self.0.volumes.path(&volume.name),
-            used_by: self.0.users_of(&volume.name),
+            used_by: used_by.cloned().collect(),
             volume,
         }
     }

@@ -1,6 +1,7 @@
 //! The fake's side for people: containers that start again and again, and images with names.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -235,6 +236,15 @@ impl PersonalRuntime for FakeRuntime {
 
     async fn renew_names(&self, owner: &Owner, _: String, _: String) -> Result<(), RuntimeError> {
         self.known(owner).map(drop)
+    }
+
+    async fn bind_sources(&self) -> Result<BTreeMap<Owner, Vec<PathBuf>>, RuntimeError> {
+        let sources = |container: &FakeContainer| {
+            let mounts = container.config.spec.mounts.iter();
+            let sources = mounts.map(|mount| PathBuf::from(&mount.source));
+            (container.config.owner.clone(), sources.collect())
+        };
+        Ok(self.look(|state| state.containers.values().map(sources).collect()))
     }
 
     async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError> {

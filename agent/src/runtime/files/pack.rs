@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, fstatat, major, minor};
@@ -17,8 +18,6 @@ use xattr::FileExt as _;
 
 use crate::runtime::tree;
 
-/// Levels of directories.
-const DEPTH_MAX: usize = 1000;
 /// What follows the last entry.
 const END: [u8; 1024] = [0; 1024];
 
@@ -31,6 +30,14 @@ pub(crate) struct Packer<W> {
     layer: bool,
     /// Only what is on this mount; of others, where they are.
     mount: Option<u64>,
+}
+
+/// A directory whose entries are still to be written.
+struct Directory {
+    files: OwnedFd,
+    /// Its name in the archive, with the trailing slash.
+    name: Vec<u8>,
+    depth: usize,
 }
 
 impl<W: Write> Packer<W> {
@@ -68,7 +75,7 @@ impl<W: Write> Packer<W> {
         let (parent, own) = tree::split(place);
         let parent = tree::open_dir(root, parent)?;
         let name = name.as_bytes().to_vec();
-        self.entry(&parent, Path::new(own), name, DEPTH_MAX)
+        self.tree(parent, own.into(), name)
             .map_err(|err| tree::named(place, err))
     }
 
@@ -77,7 +84,7 @@ impl<W: Write> Packer<W> {
         self.mount = Some(mount_id(root, Path::new("."))?);
         for name in tree::list(root)? {
             let own = name.as_os_str().as_bytes().to_vec();
-            self.entry(root, &name, own, DEPTH_MAX)?;
+            self.tree(root.try_clone()?, name, own)?;
         }
         Ok(())
     }
@@ -112,34 +119,55 @@ impl<W: Write> Packer<W> {
         self.out.write_all(&END[..padding as usize])
     }
 
+    /// Writes the entry `own` of `parent` and everything below it under `name`, depth first.
+    fn tree(&mut self, parent: OwnedFd, own: PathBuf, name: Vec<u8>) -> io::Result<()> {
+        let mut todo = Vec::new();
+        let mut entered = self.entry(&parent, &own, name, 0)?;
+        loop {
+            if let Some(dir) = entered.map(Rc::new) {
+                if dir.depth >= tree::DEPTH_MAX {
+                    return Err(tree::too_deep());
+                }
+                let names = tree::list(&dir.files)?.into_iter().rev();
+                todo.extend(names.map(|own| (dir.clone(), own)));
+            }
+            let Some((dir, own)) = todo.pop() else {
+                return Ok(());
+            };
+            let name = [&dir.name, own.as_os_str().as_bytes()].concat();
+            entered = self.entry(&dir.files, &own, name, dir.depth + 1)?;
+        }
+    }
+
+    /// Writes one entry. Returns it if it is a directory whose contents belong in the archive.
     fn entry(
         &mut self,
         parent: &OwnedFd,
         own: &Path,
         mut name: Vec<u8>,
         depth: usize,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<Directory>> {
         let stat = match fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW) {
             // Gone since it was listed.
-            Err(nix::Error::ENOENT) => return Ok(()),
+            Err(nix::Error::ENOENT) => return Ok(None),
             other => other?,
         };
         if let Some(mount) = self.mount
             && mount_id(parent, own)? != mount
         {
             if tree::kind(&stat) != libc::S_IFDIR {
-                return self.plain(&name, 0);
+                return self.plain(&name, 0).map(|()| None);
             }
             let mut entry = EntryBuilder::new_ustar();
             entry.entry_type(EntryType::Directory);
             name.push(b'/');
-            return self.head(entry, &name, &stat, 0);
+            return self.head(entry, &name, &stat, 0).map(|()| None);
         }
         if self.layer && tree::is_removed(&stat) {
             let start = name.iter().rposition(|byte| *byte == b'/');
             let start = start.map_or(0, |slash| slash + 1);
             name.splice(start..start, *b".wh.");
-            return self.plain(&name, 0);
+            return self.plain(&name, 0).map(|()| None);
         }
         let kind = tree::kind(&stat);
         let mut entry = EntryBuilder::new_ustar();
@@ -147,7 +175,7 @@ impl<W: Write> Packer<W> {
             let known = self.links.get(&(stat.st_dev, stat.st_ino));
             if let Some(known) = known {
                 entry.link_name(known).entry_type(EntryType::Link);
-                return self.head(entry, &name, &stat, 0);
+                return self.head(entry, &name, &stat, 0).map(|()| None);
             }
             let key = (stat.st_dev, stat.st_ino);
             self.links.insert(key, name.clone());
@@ -160,10 +188,10 @@ impl<W: Write> Packer<W> {
                 other => Ok(Some(other?.into())),
             }
         };
-        match kind {
+        let written = match kind {
             libc::S_IFDIR => {
                 let Some(dir) = open(OFlag::O_DIRECTORY | OFlag::O_RDONLY)? else {
-                    return Ok(());
+                    return Ok(None);
                 };
                 if !name.ends_with(b"/") {
                     name.push(b'/');
@@ -174,22 +202,12 @@ impl<W: Write> Packer<W> {
                 if self.layer && dir.get_xattr(tree::OPAQUE_MARK)?.is_some() {
                     self.plain(&[&name, &b".wh..wh..opq"[..]].concat(), 0)?;
                 }
-                if is_kernels(&dir) {
-                    return Ok(());
-                }
-                let depth = depth
-                    .checked_sub(1)
-                    .ok_or_else(|| io::Error::other("too many levels of directories"))?;
-                let dir = OwnedFd::from(dir);
-                for below in tree::list(&dir)? {
-                    let name = [&name, below.as_os_str().as_bytes()].concat();
-                    self.entry(&dir, &below, name, depth)?;
-                }
-                Ok(())
+                let files = (!is_kernels(&dir)).then(|| OwnedFd::from(dir));
+                return Ok(files.map(|files| Directory { files, name, depth }));
             }
             libc::S_IFREG => {
                 let Some(mut file) = open(OFlag::O_RDONLY | OFlag::O_NONBLOCK)? else {
-                    return Ok(());
+                    return Ok(None);
                 };
                 add_attributes(&mut entry, &file)?;
                 entry.entry_type(EntryType::Regular);
@@ -224,7 +242,8 @@ impl<W: Write> Packer<W> {
             }
             // Sockets mean nothing elsewhere.
             _ => Ok(()),
-        }
+        };
+        written.map(|()| None)
     }
 
     fn head(
@@ -340,6 +359,26 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
     #[test]
+    fn a_tree_is_archived_up_to_the_depth_limit_on_a_small_stack() {
+        for (levels, is_archived) in [(tree::DEPTH_MAX - 1, true), (tree::DEPTH_MAX, false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let top = dir.path().join("top");
+            fs::create_dir(&top).unwrap();
+            tree::nest(&top, levels);
+            let root = OwnedFd::from(File::open(dir.path()).unwrap());
+            let pack = move || Packer::new(io::sink()).add(&root, Path::new("top"), "top");
+            let thread = std::thread::Builder::new().stack_size(128 << 10);
+            let packed = thread.spawn(pack).unwrap().join().unwrap();
+            tree::remove(&top).unwrap();
+            match packed {
+                Ok(()) => assert!(is_archived),
+                Err(err) => assert!(!is_archived && err.to_string().contains("at most 1000")),
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
     fn what_is_packed_is_unpacked_as_it_was() {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));

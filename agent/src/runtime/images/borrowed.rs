@@ -150,18 +150,16 @@ impl<'a> Stack<'a> {
 
     /// The layers whose directory at `path` is visible, the topmost first.
     fn directories(&mut self, path: &Path) -> io::Result<Vec<usize>> {
-        if let Some(known) = self.directories.get(path) {
-            return Ok(known.clone());
+        let known = |dir: &&Path| self.directories.contains_key(*dir);
+        let unknown: Vec<&Path> = path.ancestors().take_while(|dir| !known(dir)).collect();
+        for dir in unknown.into_iter().rev() {
+            let found = match dir.parent() {
+                None => (0..self.layers.len()).rev().collect(),
+                Some(parent) => self.step(&self.directories[parent], dir)?.1,
+            };
+            self.directories.insert(dir.to_owned(), found);
         }
-        let found = match path.parent() {
-            None => (0..self.layers.len()).rev().collect(),
-            Some(parent) => {
-                let above = self.directories(parent)?;
-                self.step(&above, path)?.1
-            }
-        };
-        self.directories.insert(path.to_owned(), found.clone());
-        Ok(found)
+        Ok(self.directories[path].clone())
     }
 
     /// What is at `path` in the lowest `count` layers, and the number of the one that shows it.
@@ -170,6 +168,9 @@ impl<'a> Stack<'a> {
         let mut found = None;
         let mut at = PathBuf::new();
         for part in path.components() {
+            if visible.is_empty() {
+                return Ok(None);
+            }
             at.push(part);
             (found, visible) = self.step(&visible, &at)?;
         }

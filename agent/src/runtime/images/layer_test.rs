@@ -121,6 +121,7 @@ fn noise_is_an_error_and_not_a_panic() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_later_entry_replaces_an_earlier_one() {
     let mut builder = tar::Builder::new(Vec::new());
     for (kind, path) in [

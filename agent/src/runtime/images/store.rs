@@ -75,12 +75,16 @@ pub(crate) struct Swept {
 }
 
 impl ImageStore {
-    /// Makes the directories and removes what an earlier process left half-made.
+    /// Makes the directories and starts deleting what an earlier process left half-made.
     pub fn open(root: &Path) -> io::Result<Self> {
         let store = Self {
             root: root.to_owned(),
         };
-        remove_tree(&store.root.join("tmp"))?;
+        let leftovers = fs::read_dir(root.join("tmp"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        crate::runtime::deletion::start(leftovers.map(|entry| entry.path()).collect());
         for dir in [
             "blobs/sha256",
             "layers",
@@ -613,7 +617,11 @@ mod tests {
         let (dir, store) = store_with(&[]);
         store.new_layer().unwrap();
         ImageStore::open(dir.path()).unwrap();
-        assert_eq!(fs::read_dir(dir.path().join("tmp")).unwrap().count(), 0);
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while fs::read_dir(dir.path().join("tmp")).unwrap().count() > 0 {
+            assert!(std::time::Instant::now() < deadline, "they are still there");
+            std::thread::yield_now();
+        }
     }
 
     #[test]

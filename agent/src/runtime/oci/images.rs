@@ -12,6 +12,7 @@ use swarm_proto::v1::RegistryAuth;
 use tokio::sync::mpsc;
 
 use super::OciRuntime;
+use super::in_use::InUse;
 use super::personal::{Source, feed};
 use crate::owner::Owner;
 use crate::runtime::images::load::{Files, Found, keep_layer};
@@ -211,15 +212,9 @@ impl OciRuntime {
         };
         let (store, dir) = (self.store.clone(), self.config.root.join("containers"));
         blocking(move || {
-            let (mut configs, mut layers) = (BTreeSet::new(), BTreeSet::new());
-            for entry in fs::read_dir(dir)? {
-                if let Ok(shim) = record::load(&entry?.path()) {
-                    configs.insert(shim.image_config);
-                    layers.extend(shim.diff_ids);
-                }
-            }
+            let used = InUse::read(&dir)?;
             let never = std::time::Duration::MAX;
-            let swept = store.sweep(&BTreeSet::new(), &configs, &layers, never)?;
+            let swept = store.sweep(&BTreeSet::new(), &used.configs, &used.layers, never)?;
             swept.layers.iter().try_for_each(|layer| remove_tree(layer))
         })
         .await

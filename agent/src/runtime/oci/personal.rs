@@ -1,5 +1,6 @@
 //! A person's own containers: started again and again, joined, paused, looked into.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
@@ -11,6 +12,7 @@ use swarm_proto::id::docker_id;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 
+use super::in_use::InUse;
 use super::{OciRuntime, etc};
 use crate::owner::Owner;
 use crate::runtime::attach::Joining;
@@ -409,6 +411,12 @@ impl PersonalRuntime for OciRuntime {
             Ok((own, whole))
         })
         .await
+    }
+
+    async fn bind_sources(&self) -> Result<BTreeMap<Owner, Vec<PathBuf>>, RuntimeError> {
+        let containers = self.config.root.join("containers");
+        let read = move || Ok(InUse::read(&containers)?.bind_sources);
+        blocking("list the mounts of containers", read).await
     }
 
     async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError> {

@@ -13,7 +13,7 @@ use crate::process::{everybody, kill_family};
 use crate::runtime::images::pull::blocking;
 use crate::runtime::images::store::remove_tree;
 use crate::runtime::shim::record::{self, names};
-use crate::runtime::{RuntimeError, cgroup};
+use crate::runtime::{RuntimeError, cgroup, deletion};
 use crate::timing::SHIM_MAX;
 
 impl OciRuntime {
@@ -90,35 +90,33 @@ impl OciRuntime {
         .await
     }
 
-    /// Kills what is left of a container and removes every trace of it.
+    /// Kills what is left of a container and removes every trace of it. No other code deletes a container's layer.
     pub(super) async fn erase(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let (dir, run_dir) = (self.dir(owner), self.run_dir(owner));
         if !dir.exists() && !run_dir.exists() {
             return Ok(());
         }
         self.end(owner).await?;
+        let failed = |err: io::Error| RuntimeError::Failed {
+            step: "remove container's files",
+            reason: err.to_string(),
+        };
         let doomed = self.store.temporary();
-        let store = self.store.clone();
-        tokio::task::spawn_blocking(move || {
+        let (store, target) = (self.store.clone(), doomed.clone());
+        blocking(move || {
             if let Ok(shim) = record::load(&dir)
                 && let Err(err) = store.used_until_now(&shim.image_config)
             {
                 tracing::warn!(%err, "an image may be dropped early");
             }
-            let remove = || {
-                // Gone at once under its name, whatever happens during the removal.
-                match fs::rename(&dir, &doomed) {
-                    Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
-                    Err(err) => Err(err),
-                    Ok(()) => remove_tree(&doomed),
-                }
-            };
-            remove().map_err(|err: io::Error| RuntimeError::Failed {
-                step: "remove container's files",
-                reason: err.to_string(),
-            })
+            // Gone at once under its name, whatever happens during the removal.
+            match fs::rename(&dir, &target) {
+                Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Ok(())),
+                renamed => Ok(renamed),
+            }
         })
-        .await
-        .expect("removing files does not panic")
+        .await?
+        .map_err(failed)?;
+        deletion::delete(doomed).await.map_err(failed)
     }
 }

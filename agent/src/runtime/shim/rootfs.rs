@@ -268,6 +268,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_device_in_the_place_of_the_users_is_not_opened() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("etc")).unwrap();

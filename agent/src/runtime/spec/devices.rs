@@ -174,6 +174,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_process_opens_what_is_allowed_and_nothing_else() {
         let group = Group::new();
         let rules = serde_json::json!([

@@ -1,0 +1,46 @@
+//! Deletes directory trees that nothing refers to any more, without making anything wait long for it.
+//!
+//! A container can leave millions of files, and on some disks each takes milliseconds. The caller first renames the tree to
+//! a place that it sweeps at start-up, so a deletion may be cut short at any point.
+
+use std::io;
+use std::path::PathBuf;
+
+use tokio::sync::oneshot;
+
+use super::images::store::remove_tree;
+use crate::timing::DELETION_WAIT;
+
+/// Starts deleting `paths` on a detached thread, which does not delay the end of the process. Failures are logged.
+pub(crate) fn start(paths: Vec<PathBuf>) -> oneshot::Receiver<io::Result<()>> {
+    let (done, result) = oneshot::channel();
+    if paths.is_empty() {
+        return result;
+    }
+    let delete = move || {
+        let mut deleted = Ok(());
+        for path in paths {
+            if let Err(error) = remove_tree(&path) {
+                tracing::warn!(%error, "cannot delete unused files");
+                deleted = Err(error);
+            }
+        }
+        let _ = done.send(deleted);
+    };
+    let thread = std::thread::Builder::new().name("delete".to_owned());
+    if let Err(error) = thread.spawn(delete) {
+        tracing::warn!(%error, "unused files stay until swarmd restarts");
+    }
+    result
+}
+
+/// Deletes `path`. Returns after [`DELETION_WAIT`] at the latest; the rest is then deleted in the background.
+///
+/// # Errors
+/// The deletion has failed within that time.
+pub(crate) async fn delete(path: PathBuf) -> io::Result<()> {
+    match tokio::time::timeout(DELETION_WAIT, start(vec![path])).await {
+        Ok(Ok(deleted)) => deleted,
+        Ok(Err(_)) | Err(_) => Ok(()),
+    }
+}
