@@ -105,8 +105,8 @@ fn check(name: &str) {
 }
 
 macro_rules! replay {
-    ($($name:ident)*) => {
-        $(#[test] fn $name() { check(stringify!($name)); })*
+    ($($(#[$attribute:meta])* $name:ident)*) => {
+        $(#[test] $(#[$attribute])* fn $name() { check(stringify!($name)); })*
 
         #[test]
         fn every_target_is_replayed_here_and_has_a_program_and_seeds() {
@@ -139,6 +139,7 @@ replay! {
     flag_value
     image_reference
     join_token
+    #[ignore = "needs root"]
     layer
     local_store
     log_and_exec

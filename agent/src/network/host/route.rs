@@ -647,6 +647,7 @@ mod tests {
 
     /// In the real kernel: needs root.
     #[test]
+    #[ignore = "needs root"]
     fn what_is_written_of_either_family_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let netns = Netns::create(&dir.path().join("netns"), |_| Ok(())).unwrap();

@@ -101,6 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn questions_that_wait_are_read_by_the_next_server() {
         let at = (NAMES_ADDR, NAMES_PORT);
         let udp = std::net::UdpSocket::bind(at).unwrap();

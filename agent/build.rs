@@ -1,0 +1,37 @@
+//! Lets the crate link on a machine that has libseccomp but not its development package.
+//!
+//! The bindings need no headers, only the `libseccomp.so` link that the package would provide.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::{env, fs, io};
+
+fn main() -> io::Result<()> {
+    println!("cargo:rerun-if-changed=build.rs");
+    if env::var_os("TARGET") != env::var_os("HOST") || find_library("libseccomp.so").is_some() {
+        return Ok(());
+    }
+    let (Some(library), Some(out)) = (find_library("libseccomp.so.2"), env::var_os("OUT_DIR"))
+    else {
+        println!(
+            "cargo:warning=libseccomp was not found: install libseccomp-dev or libseccomp-devel"
+        );
+        return Ok(());
+    };
+    let out = PathBuf::from(out);
+    let link = out.join("libseccomp.so");
+    if link.is_symlink() {
+        fs::remove_file(&link)?;
+    }
+    std::os::unix::fs::symlink(library, link)?;
+    println!("cargo:rustc-link-search=native={}", out.display());
+    Ok(())
+}
+
+/// Asks the linker driver for a library's path. It prints the bare name if there is none.
+fn find_library(name: &str) -> Option<PathBuf> {
+    let flag = format!("-print-file-name={name}");
+    let output = Command::new("cc").arg(flag).output().ok()?;
+    let path = PathBuf::from(String::from_utf8(output.stdout).ok()?.trim());
+    path.is_absolute().then_some(path)
+}
