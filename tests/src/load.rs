@@ -253,6 +253,8 @@ type Called = (usize, Vec<String>);
 
 /// Between two requests of one caller.
 const PACE: Duration = Duration::from_millis(20);
+/// Much longer than a busy machine delays the server, and shorter than the pauses that the drain allows for.
+const TRANSIT: Duration = Duration::from_millis(200);
 
 /// How a client uses its connections.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -261,7 +263,7 @@ enum Client {
     OneShot,
     /// Reuses its connection unless the server has closed it.
     KeepAlive,
-    /// The same over a slow path: each request is in transit for [`PACE`], so a FIN nearly always crosses one.
+    /// The same over a slow path: each request is in transit for [`TRANSIT`], so a FIN nearly always crosses one.
     Distant,
 }
 
@@ -330,7 +332,7 @@ impl Callers {
 fn call(door: std::net::SocketAddr, client: Client, stop: &AtomicBool, pulse: &Pulse) -> Called {
     let keeps = client != Client::OneShot;
     let (transit, pause) = match client {
-        Client::Distant => (PACE, Duration::ZERO),
+        Client::Distant => (TRANSIT, Duration::ZERO),
         _ => (Duration::ZERO, PACE),
     };
     let (mut good, mut bad) = (0, Vec::new());
