@@ -493,6 +493,9 @@ impl Node {
             for container in self.on.runtime.list().await? {
                 if !matches!(container.owner, Owner::Container(_)) {
                     self.on.runtime.remove(&container.owner).await?;
+                    if let Some(own) = &self.on.containers {
+                        own.release_volumes(&container.owner).await;
+                    }
                 }
             }
             Ok::<_, RuntimeError>(())

@@ -42,7 +42,7 @@ pub(crate) async fn adopt(
     for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
         // The record is written before the first start, so this one has lost it and may hold data.
         if *state != ContainerState::Created {
-            tracing::error!(container = %left, "a container has no record; its files are kept");
+            tracing::error!(container = %left, "a container has no record and is left as it is; see docs/deletion.md");
             continue;
         }
         tracing::warn!(container = %left, "removing a container that was never finished");

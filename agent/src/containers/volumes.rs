@@ -124,8 +124,8 @@ impl Volumes {
         self.taken.lock().clone()
     }
 
-    /// Forgets a volume and renames its directory, which the caller deletes. A crash leaves the volume whole
-    /// or gone.
+    /// Forgets a volume and renames its directory, which the caller deletes. A crash never leaves a
+    /// volume with half of its files.
     ///
     /// # Errors
     /// A container has taken it, or another file system is mounted inside it.
@@ -154,7 +154,11 @@ impl Volumes {
                 point.display()
             )));
         }
-        self.kept.remove(name).await?;
+        if let Err(error) = self.kept.remove(name).await {
+            let dir = self.dir.join(name);
+            let _ = blocking(move || std::fs::rename(removed, dir)).await;
+            return Err(error);
+        }
         self.known.lock().remove(name);
         Ok(removed)
     }

@@ -69,6 +69,11 @@ impl Containers {
         }
     }
 
+    /// Releases the volumes of a task whose container was removed without its agent.
+    pub async fn release_volumes(&self, owner: &crate::owner::Owner) {
+        volume_removal::release(&self.0, &owner.as_str().into()).await;
+    }
+
     /// Removes volumes that no container has and that `chosen` says yes to.
     ///
     /// # Errors

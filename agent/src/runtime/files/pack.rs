@@ -360,6 +360,10 @@ mod tests {
 
     #[test]
     fn a_tree_is_archived_up_to_the_depth_limit_on_a_small_stack() {
+        // Each level keeps a descriptor open. swarmd raises its limit in the same way.
+        use nix::sys::resource::{Resource, getrlimit, setrlimit};
+        let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, hard, hard).unwrap();
         for (levels, is_archived) in [(tree::DEPTH_MAX - 1, true), (tree::DEPTH_MAX, false)] {
             let dir = tempfile::tempdir().unwrap();
             let top = dir.path().join("top");
