@@ -27,7 +27,7 @@ use super::session::reporter::Reporter;
 use super::session::request::Request;
 use super::tasks::board::Board;
 pub use super::tasks::board::TaskView;
-use super::tasks::driver::Deps;
+use super::tasks::driver::{Deps, expand};
 use super::tasks::spec::{container_spec, own_place, sandbox_spec};
 use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::attachments::{self, Attachments};
@@ -39,7 +39,7 @@ use crate::runtime::{
 };
 use crate::session::{Connector, SessionLoop, SessionState};
 use crate::timing::GARBAGE_RETRY;
-use crate::volumes::TaskVolumes;
+use crate::volumes::{TaskVolumes, unmounted};
 
 /// Requests to the worker under way: one set of the session, and a leave.
 const REQUESTS: usize = 4;
@@ -121,6 +121,29 @@ pub enum AgentError {
     Stopped,
 }
 
+/// Records the owners of the adopted tasks' volumes, and notes their images' unmounted ones before any status is reported.
+async fn adopt_volumes(
+    config: &AgentConfig,
+    adopted: &[Adopted],
+    containers: &[Container],
+    reporter: &Reporter,
+) {
+    let node = config.description.borrow().clone();
+    let tasks: Vec<Arc<Task>> = (adopted.iter())
+        .filter_map(|adopted| expand(&config.node_id, &node, &adopted.task).ok())
+        .collect();
+    config.volumes.adopt(&tasks).await;
+    let owners: BTreeSet<&Owner> = containers.iter().map(|found| &found.owner).collect();
+    for task in &tasks {
+        let id = TaskId::from(&task.id);
+        if owners.contains(&Owner::Task(id.clone()))
+            && let Some(reason) = unmounted(&*config.volumes, task).await
+        {
+            reporter.note(&id, reason);
+        }
+    }
+}
+
 /// A running agent. Dropping it ends its loops at once, as a crash would; use [`Agent::stop`].
 pub struct Agent {
     runtime: Arc<dyn Runtime>,
@@ -159,6 +182,8 @@ impl Agent {
         local.commit(begun).await?;
         let containers = config.runtime.list().await?;
         let adopted = adopt(&stored, containers.clone());
+        let reporter = Arc::new(Reporter::new(starts));
+        adopt_volumes(&config, &adopted, &containers, &reporter).await;
         // All that tasks have: what else they have left is removed.
         let tasks = adopted.iter().filter(|task| task.machine.has_sandbox());
         let sandboxes = tasks
@@ -186,13 +211,13 @@ impl Agent {
             }
             Err(error) => return Err(error.into()),
         }
-        Ok(Self::spawn(config, local, starts, stored, adopted, port))
+        Ok(Self::spawn(config, local, reporter, stored, adopted, port))
     }
 
     fn spawn(
         config: AgentConfig,
         local: LocalStore,
-        starts: u64,
+        reporter: Arc<Reporter>,
         stored: LocalState,
         adopted: Vec<Adopted>,
         port: u16,
@@ -200,7 +225,6 @@ impl Agent {
         let cancel = CancellationToken::new();
         let session_cancel = CancellationToken::new();
         let session_leave = CancellationToken::new();
-        let reporter = Arc::new(Reporter::new(starts));
         let board = Arc::new(Board::default());
         // Whoever asks for a task from now on finds it, also before its loop has begun.
         for task in &adopted {

@@ -1,10 +1,15 @@
 //! This node's named volumes, as tasks use them, and who is told of tasks' containers.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use swarm_proto::v1::{Mount, Task};
+use swarm_proto::TaskId;
+use swarm_proto::v1::{Mount, Reason, Task};
+use swarm_proto::volumes::UNMOUNTED_VOLUME;
 
+use crate::owner::Owner;
+use crate::runtime::RuntimeError;
 use crate::tasks::board::TaskView;
 
 /// Whoever keeps the volumes.
@@ -18,6 +23,17 @@ pub trait TaskVolumes: Send + Sync + 'static {
 
     /// The task's container is gone, and with it the volumes that nobody has named.
     async fn give_back(&self, task: &Task);
+
+    /// Records the owners of the volumes of these expanded tasks, which the agent has found at its start.
+    async fn adopt(&self, _tasks: &[Arc<Task>]) {}
+
+    /// Returns the paths that the image of this container declares with `VOLUME`.
+    ///
+    /// # Errors
+    /// The image's configuration cannot be read.
+    async fn image_volumes(&self, _container: &Owner) -> Result<Vec<String>, RuntimeError> {
+        Ok(Vec::new())
+    }
 
     /// A task has changed; it is new or gone where one of the two is missing. For people who follow this node's containers.
     fn saw(&self, _before: Option<&TaskView>, _now: Option<&TaskView>) {}
@@ -56,5 +72,50 @@ pub(crate) fn name(task: &Task, mount: &Mount) -> String {
     match mount.source.as_str() {
         "" => hex::encode(Sha256::digest(format!("{} {}", task.id, mount.target))),
         name => name.to_owned(),
+    }
+}
+
+/// Returns the reason to report while the task runs, if its container may hold data that its image means for a volume.
+pub(crate) async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<Reason> {
+    let container = Owner::Task(TaskId::from(&task.id));
+    let message = match volumes.image_volumes(&container).await {
+        Ok(paths) => {
+            let containers = task.spec.iter().flat_map(|spec| &spec.container);
+            let mounts: Vec<&Mount> = containers.flat_map(|spec| &spec.mounts).collect();
+            let path = paths.iter().find(|path| !is_mounted(path, &mounts))?;
+            format!(
+                "its image has the VOLUME {path:.200} without a mount, so a new task starts without that data: mount a volume or a tmpfs there"
+            )
+        }
+        Err(error) => format!("its image may have a VOLUME without a mount: {error}"),
+    };
+    Some(Reason {
+        code: UNMOUNTED_VOLUME.to_owned(),
+        message,
+        ..Reason::default()
+    })
+}
+
+/// Whether a mount is at or above `path`.
+fn is_mounted(path: &str, mounts: &[&Mount]) -> bool {
+    let path = Path::new("/").join(path);
+    mounts.iter().any(|mount| path.starts_with(&mount.target))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_mount_at_or_above_a_volume_covers_it() {
+        let covers = |target: &str, path| {
+            let mount = Mount {
+                target: target.to_owned(),
+                ..Mount::default()
+            };
+            is_mounted(path, &[&mount])
+        };
+        assert!(covers("/data/", "data") && covers("/var/lib", "/var/lib/db/"));
+        assert!(!covers("/data/sub", "/data") && !covers("/dat", "/data"));
     }
 }

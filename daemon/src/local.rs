@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use swarm_agent::runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
+use swarm_identity::person_of;
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
     self, CheckNodeRequest, CheckNodeResponse, CloseDashboardRequest, CloseDashboardResponse,
@@ -114,11 +115,18 @@ impl NodeLocal for LocalService {
 
     async fn list_local_networks(
         &self,
-        _: Request<ListLocalNetworksRequest>,
+        request: Request<ListLocalNetworksRequest>,
     ) -> Result<Response<ListLocalNetworksResponse>, Status> {
-        Ok(Response::new(ListLocalNetworksResponse {
-            networks: self.node.local_networks().await,
-        }))
+        let rights = &person_of(&request).rights;
+        let mut networks = self.node.local_networks().await;
+        // The gateway bridge has no `network`, and is everybody's.
+        networks.retain(|local| {
+            local
+                .network
+                .iter()
+                .all(|network| rights.see_network(network))
+        });
+        Ok(Response::new(ListLocalNetworksResponse { networks }))
     }
 
     async fn resolve_image(

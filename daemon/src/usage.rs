@@ -1,5 +1,6 @@
-//! Tells the managers what the containers of this node use.
+//! Tells the managers what the containers of this node use, and which of its volumes are restricted.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use swarm_agent::containers::Containers;
@@ -7,6 +8,7 @@ use swarm_agent::meter::Meter;
 use swarm_proto::defaults::USAGE_INTERVAL;
 use swarm_proto::v1::UsageReport;
 use swarm_proto::v1::tasks_client::TasksClient;
+use tokio::time::Instant;
 
 use crate::node::Node;
 
@@ -16,8 +18,18 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
     let mut count_requests = Vec::new();
     // To the manager of a session, for as long as that lasts.
     let mut connected = None;
+    let mut usage = BTreeMap::new();
+    let mut next_reading = Instant::now() + USAGE_INTERVAL;
     loop {
-        tokio::time::sleep(USAGE_INTERVAL).await;
+        // A change of volumes is reported at once, with the last reading.
+        let is_due = tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(next_reading) => true,
+            () = containers.restricted_volumes_changed() => false,
+        };
+        if is_due {
+            next_reading = Instant::now() + USAGE_INTERVAL;
+        }
         let Some((identity, session)) =
             node.look(|member| (Arc::clone(&member.identity), member.agent.session()))
         else {
@@ -30,13 +42,17 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
         connected = connected
             .filter(|(of, _)| *of == id)
             .or_else(|| Some((id, TasksClient::new(identity.channel(&addr?).ok()?))));
-        let usage = meter.read(&containers, &count_requests).await;
+        if is_due {
+            usage = meter.read(&containers, &count_requests).await;
+            next_reading = Instant::now() + USAGE_INTERVAL;
+        }
         let Some((_, client)) = &mut connected else {
             continue;
         };
         match client
             .report_usage(UsageReport {
-                usage,
+                usage: usage.clone(),
+                restricted_volumes: containers.restricted_volumes(),
                 ..UsageReport::default()
             })
             .await

@@ -1,7 +1,9 @@
 //! What is served: one line for each endpoint. Of two lines that fit, the first counts.
 
 use crate::cluster;
-use crate::node::{self, attach, containers, files as archive, images, stats, volumes};
+use crate::node::{
+    self, attach, containers, files as archive, images, stats, volume_owners, volumes,
+};
 use crate::router::{Route, delete, get, head, post, put};
 use crate::swarm::{self, absent, events, files, logs, networks, nodes, services, tasks};
 use crate::system;
@@ -68,6 +70,8 @@ pub fn of_node() -> Vec<Route> {
         post("/volumes/prune", volumes::prune),
         get("/volumes/{name}", volumes::inspect),
         delete("/volumes/{name}", volumes::remove),
+        get("/volume-owners", volume_owners::list),
+        post("/volumes/{name}/owners", volume_owners::assign),
     ];
     everywhere().chain(own).collect()
 }

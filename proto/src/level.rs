@@ -24,7 +24,11 @@ use crate::v1::{
 /// the cluster.
 /// 6: networks that are encrypted, have IPv6, grow, have a policy, or are no overlays; addresses of slots.
 /// 7: epochs, backups, new roots, autolock, roles of people; measured use; tasks that move, or wait for a silent node.
-pub const LEVEL: u32 = 7;
+/// 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
+pub const LEVEL: u32 = 8;
+
+/// Since this level agents check volume claims, and report an image's unmounted `VOLUME`.
+pub const OWNERSHIP: u32 = 8;
 
 /// Since this level a cluster can be recovered, rotate its root and upgrade itself.
 pub const OPERATIONS: u32 = 7;
@@ -38,6 +42,10 @@ pub const RELAY: u32 = 3;
 /// The level that a node must have to run this task.
 #[must_use]
 pub fn to_run(task: &Task) -> u32 {
+    // An older agent ignores claims. It may go on serving the volumes that a service already had.
+    if task.volume_claims.iter().any(|claim| !claim.inherited) {
+        return OWNERSHIP;
+    }
     if task
         .spec
         .as_ref()
@@ -183,8 +191,21 @@ fn has_operations(object: &object::Object) -> bool {
     }
 }
 
+/// Whether it has a field that came with [`OWNERSHIP`].
+fn has_ownership(object: &object::Object) -> bool {
+    match object {
+        object::Object::Node(node) => !node.restricted_volumes.is_empty(),
+        object::Object::Service(service) => !service.volume_claims.is_empty(),
+        object::Object::Task(task) => !task.volume_claims.is_empty(),
+        _ => false,
+    }
+}
+
 /// The level that apply needs for what is in an object.
 fn of_object(object: &Object) -> u32 {
+    if object.object.iter().any(has_ownership) {
+        return OWNERSHIP;
+    }
     if object.object.iter().any(has_operations) {
         return OPERATIONS;
     }
@@ -273,6 +294,9 @@ fn of_action(action: &StoreAction) -> u32 {
     match &action.action {
         Some(Action::Create(object) | Action::Update(object)) => of_object(object),
         Some(Action::CreateTasks(wanted)) => (wanted.template.as_ref()).map_or(1, |task| {
+            if !task.volume_claims.is_empty() {
+                return OWNERSHIP;
+            }
             let needed = to_run(task);
             if task.run > 0 { needed.max(5) } else { needed }
         }),
@@ -288,6 +312,33 @@ fn of_action(action: &StoreAction) -> u32 {
         )
         | None => 1,
         Some(Action::ApplyStaged(_)) => 5,
+        Some(Action::Usage(report)) if !report.restricted_volumes.is_empty() => OWNERSHIP,
         Some(Action::Usage(_)) => OPERATIONS,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{CreateTasks, VolumeClaim};
+
+    #[test]
+    fn every_claim_needs_new_managers_and_only_a_new_volume_needs_a_new_agent() {
+        for (inherited, agent) in [(true, 1), (false, OWNERSHIP)] {
+            let task = Task {
+                service_id: "web".to_owned(),
+                volume_claims: vec![VolumeClaim {
+                    inherited,
+                    ..VolumeClaim::default()
+                }],
+                ..Task::default()
+            };
+            assert_eq!(to_run(&task), agent);
+            let action = Some(store_action::Action::CreateTasks(CreateTasks {
+                template: Some(task),
+                tasks: Vec::new(),
+            }));
+            assert_eq!(of_action(&StoreAction { action }), OWNERSHIP);
+        }
     }
 }

@@ -19,6 +19,7 @@ pub mod museum;
 pub mod names;
 pub mod network;
 pub mod policy;
+pub mod privileges;
 pub mod replace;
 mod rights;
 mod secrecy;
@@ -28,6 +29,7 @@ pub mod task_state;
 pub mod template;
 pub mod timer;
 mod usage;
+pub mod volumes;
 
 /// Messages and services generated from `proto/swarm/v1/*.proto`.
 #[allow(missing_docs, clippy::all)] // generated: the comments are in the .proto files

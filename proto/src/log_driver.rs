@@ -67,6 +67,19 @@ impl Destination {
             SyslogAddress::Local | SyslogAddress::Udp(_) | SyslogAddress::Tcp(_) => false,
         }
     }
+
+    /// Whether the node connects to a network address, which it does from its own network namespace.
+    #[must_use]
+    pub fn is_on_the_network(&self) -> bool {
+        match self {
+            Self::Files | Self::Journald => false,
+            Self::Syslog(syslog) => !matches!(
+                syslog.address,
+                SyslogAddress::Local | SyslogAddress::Unix(_)
+            ),
+            Self::Otlp(_) => true,
+        }
+    }
 }
 
 /// A syslog server and how it is spoken to.

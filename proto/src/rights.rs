@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::v1::{PersonRole, Rights};
+use crate::v1::{Network, PersonRole, Rights};
 
 impl PersonRole {
     /// As people write it.
@@ -33,10 +33,28 @@ impl Rights {
     /// Whether an object with these labels is within the limits.
     #[must_use]
     pub fn cover(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.labels
-            .iter()
-            .all(|(key, value)| labels.get(key) == Some(value))
+        covers(&self.labels, labels)
     }
+
+    /// Whether the network is within the limits. The ingress network is everybody's.
+    #[must_use]
+    pub fn see_network(&self, network: &Network) -> bool {
+        !self.are_limited()
+            || network.is(|spec| {
+                spec.ingress
+                    || spec
+                        .annotations
+                        .iter()
+                        .any(|named| self.cover(&named.labels))
+            })
+    }
+}
+
+/// Whether `labels` include all of `limits`.
+pub(crate) fn covers(limits: &BTreeMap<String, String>, labels: &BTreeMap<String, String>) -> bool {
+    limits
+        .iter()
+        .all(|(key, value)| labels.get(key) == Some(value))
 }
 
 /// "deploy, limited to team=shop"

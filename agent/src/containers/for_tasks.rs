@@ -1,12 +1,15 @@
 //! Volumes of tasks: the same as those of persons' containers.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{ContainerPhase, Mount, MountType, Task, TaskState, Volume};
 
 use super::task_view::{phase, told, view_of_task};
-use super::{Containers, volume_removal};
+use super::{Containers, ownership, volume_removal};
+use crate::owner::Owner;
+use crate::runtime::RuntimeError;
 use crate::tasks::board::TaskView;
 use crate::volumes::{TaskVolumes, name};
 
@@ -15,21 +18,38 @@ impl TaskVolumes for Containers {
     async fn take(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String> {
         let shared = self.shared();
         let _uses = shared.uses.read().await;
+        let is_named = !mount.source.is_empty();
         let wanted = Volume {
             name: name(task, mount),
             labels: mount.volume_labels.clone(),
             driver: mount.volume_driver.clone(),
             options: mount.volume_options.clone(),
-            anonymous: mount.source.is_empty(),
+            anonymous: !is_named,
+            ownership: (Volume::default().ownership_with(&[task])).filter(|_| is_named),
             ..Volume::default()
         };
         let (volume, new) = (shared.volumes.ensure(wanted).await).map_err(|error| error.message)?;
         if new {
             shared.tell_volume(&volume.name, "create");
         }
+        if is_named {
+            ownership::admit(shared, task, &volume).await?;
+        } else if !volume.anonymous {
+            let name = &volume.name;
+            return Err(format!("the name of its anonymous volume is taken: {name}"));
+        }
         let user = ContainerId::from(&task.id);
         let taken = shared.volumes.take(&volume.name, &user).await;
         taken.map_err(|error| error.message)
+    }
+
+    async fn adopt(&self, tasks: &[Arc<Task>]) {
+        let _uses = self.shared().uses.read().await;
+        ownership::derive(self.shared(), tasks).await;
+    }
+
+    async fn image_volumes(&self, container: &Owner) -> Result<Vec<String>, RuntimeError> {
+        self.shared().images.volumes_of(container).await
     }
 
     fn saw(&self, before: Option<&TaskView>, now: Option<&TaskView>) {

@@ -18,6 +18,7 @@ mod health;
 mod kept;
 mod machine;
 mod networks;
+mod ownership;
 mod reattach;
 mod request;
 mod roster;

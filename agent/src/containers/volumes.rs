@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use rand::Rng as _;
 use swarm_proto::ContainerId;
 use swarm_proto::id::{docker_id, random_id};
-use swarm_proto::v1::Volume;
+use swarm_proto::v1::{Volume, VolumeOwnership};
+use tokio::sync::Notify;
 
 use super::ContainerError;
 use super::kept::Kept;
@@ -43,6 +44,10 @@ pub(crate) struct Volumes {
     taken: Mutex<Users>,
     /// Serialises mounting, unmounting and removal.
     mounting: tokio::sync::Mutex<()>,
+    /// Serialises writes of records, so that a volume has one creator.
+    recording: tokio::sync::Mutex<()>,
+    /// Notified when the [`Volume::restriction`] of a volume changes.
+    pub restrictions_changed: Notify,
 }
 
 impl Volumes {
@@ -55,6 +60,8 @@ impl Volumes {
             known: Mutex::new(known.collect()),
             taken: Mutex::default(),
             mounting: tokio::sync::Mutex::default(),
+            recording: tokio::sync::Mutex::default(),
+            restrictions_changed: Notify::new(),
         }
     }
 
@@ -90,6 +97,7 @@ impl Volumes {
         }
         check_name(&volume.name)?;
         Options::parse(&volume)?;
+        let _recording = self.recording.lock().await;
         let known = self.known.lock().get(&volume.name).cloned();
         if let Some(known) = known {
             return Ok((known, false));
@@ -107,11 +115,36 @@ impl Volumes {
         });
         made.await
             .map_err(|error| cannot("create", &volume.name, &error))?;
-        self.kept.write(&volume.name, &volume).await?;
-        self.known
-            .lock()
-            .insert(volume.name.clone(), volume.clone());
+        self.record(&volume).await?;
         Ok((volume, true))
+    }
+
+    /// Replaces the ownership of a volume by what `decide` returns. The caller keeps the volume from being removed.
+    pub async fn set_ownership(
+        &self,
+        name: &str,
+        decide: impl FnOnce(&Volume) -> Option<VolumeOwnership>,
+    ) -> Result<(), ContainerError> {
+        let _recording = self.recording.lock().await;
+        let volume = self.get(name)?;
+        let ownership = decide(&volume);
+        if ownership == volume.ownership {
+            return Ok(());
+        }
+        self.record(&Volume {
+            ownership,
+            ..volume
+        })
+        .await
+    }
+
+    async fn record(&self, volume: &Volume) -> Result<(), ContainerError> {
+        self.kept.write(&volume.name, volume).await?;
+        let old = (self.known.lock()).insert(volume.name.clone(), volume.clone());
+        if old.and_then(|old| old.restriction()) != volume.restriction() {
+            self.restrictions_changed.notify_one();
+        }
+        Ok(())
     }
 
     /// Returns the name of the volume that contains `path`.
@@ -159,7 +192,10 @@ impl Volumes {
             let _ = blocking(move || std::fs::rename(removed, dir)).await;
             return Err(error);
         }
-        self.known.lock().remove(name);
+        let old = self.known.lock().remove(name);
+        if old.is_some_and(|old| old.restriction().is_some()) {
+            self.restrictions_changed.notify_one();
+        }
         Ok(removed)
     }
 

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::REPORTS_AHEAD;
-use swarm_proto::v1::{StatusReport, TaskState, TaskStatus, TaskStatusUpdate};
+use swarm_proto::v1::{Reason, StatusReport, TaskState, TaskStatus, TaskStatusUpdate};
 use tokio::sync::Notify;
 
 /// Encoded bytes of updates in one report; far below the message limit.
@@ -51,6 +51,11 @@ impl Reporter {
     pub fn push(&self, task: &TaskId, status: TaskStatus) {
         self.queue.lock().push(task, status);
         self.changed.notify_one();
+    }
+
+    /// Adds `reason` to the task's later statuses, while it runs and has no other one.
+    pub fn note(&self, task: &TaskId, reason: Reason) {
+        self.queue.lock().notes.insert(task.clone(), reason);
     }
 
     /// The task is gone from the managers' store: nobody waits for its status.
@@ -112,6 +117,8 @@ struct Queue {
     entries: BTreeMap<TaskId, Entry>,
     /// Entries not sent in this session, oldest change first.
     unsent: BTreeMap<u64, TaskId>,
+    /// See [`Reporter::note`].
+    notes: BTreeMap<TaskId, Reason>,
     next_order: u64,
     last_sequence: u64,
     /// Of the newest report that was acknowledged in this session.
@@ -134,6 +141,11 @@ impl Queue {
             }
             self.unsent.remove(&entry.order);
         }
+        if status.state() > TaskState::Running {
+            self.notes.remove(task);
+        } else if status.state() == TaskState::Running && status.reason.is_none() {
+            status.reason = self.notes.get(task).cloned();
+        }
         let order = self.next_order;
         self.next_order += 1;
         status.order = order;
@@ -147,6 +159,7 @@ impl Queue {
     }
 
     fn forget(&mut self, task: &TaskId) {
+        self.notes.remove(task);
         if let Some(entry) = self.entries.remove(task) {
             self.unsent.remove(&entry.order);
         }

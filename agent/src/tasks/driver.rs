@@ -38,7 +38,7 @@ use crate::owner::Owner;
 use crate::runtime::{ContainerFile, Exit, Runtime, RuntimeError};
 use crate::session::reporter::Reporter;
 use crate::timing::{FINISH_MAX, KILL_MAX, RETRY, RETRY_MAX, WITHDRAWAL_MAX};
-use crate::volumes::{TaskVolumes, make_source};
+use crate::volumes::{TaskVolumes, make_source, unmounted};
 
 /// Attempts at a step that may succeed when tried again.
 const ATTEMPTS: u32 = 3;
@@ -145,7 +145,11 @@ pub(crate) async fn drive(
 ) -> bool {
     let stop = CancellationToken::new();
     let id = TaskId::from(&wanted.borrow().task.id);
-    let expanded = expand(&deps, &wanted.borrow().task);
+    let expanded = expand(
+        &deps.node,
+        &deps.description.borrow(),
+        &wanted.borrow().task,
+    );
     let mut driver = Driver {
         id,
         expanded,
@@ -198,7 +202,11 @@ impl Driver {
 
     fn take_wish(&mut self) {
         let wanted = self.wanted.borrow_and_update().clone();
-        self.expanded = expand(&self.deps, &wanted.task);
+        self.expanded = expand(
+            &self.deps.node,
+            &self.deps.description.borrow(),
+            &wanted.task,
+        );
         let wish = Wish::of(&wanted.task, wanted.removed);
         let actions = self.machine.on(Event::Wanted(wish));
         self.perform_all(actions);
@@ -639,18 +647,29 @@ fn in_host_network(task: &Task) -> bool {
 }
 
 /// The task with the placeholders in its spec replaced by what they mean here.
-fn expand(deps: &Deps, task: &Arc<Task>) -> Result<Arc<Task>, String> {
+pub(crate) fn expand(
+    node_id: &NodeId,
+    node: &NodeDescription,
+    task: &Arc<Task>,
+) -> Result<Arc<Task>, String> {
     let mut container = container_spec(task)?.clone();
     let place = Placeholders {
         task,
-        node_id: deps.node.as_str(),
-        node: &deps.description.borrow(),
+        node_id: node_id.as_str(),
+        node,
     };
     template::expand(&mut container, place)?;
     if container == *container_spec(task)? {
         return Ok(task.clone());
     }
     let mut filled = Task::clone(task);
+    // A claim goes with the volume that its source expands to.
+    let mounts = container_spec(task)?.mounts.iter().zip(&container.mounts);
+    for claim in &mut filled.volume_claims {
+        if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == claim.source) {
+            claim.source.clone_from(&mount.source);
+        }
+    }
     filled.spec.get_or_insert_default().container = Some(container);
     Ok(Arc::new(filled))
 }
@@ -727,10 +746,12 @@ async fn create(
         mount.source = path.to_string_lossy().into_owned();
         mount.set_type(MountType::Bind);
     }
-    match deps.runtime.create(&config).await {
-        Ok(()) => Ok(()),
-        Err(error) => Err(runtime_failure("create-failed", &error)),
+    let created = deps.runtime.create(&config).await;
+    created.map_err(|error| runtime_failure("create-failed", &error))?;
+    if let Some(reason) = unmounted(&*deps.volumes, &task).await {
+        deps.reporter.note(&TaskId::from(&task.id), reason);
     }
+    Ok(())
 }
 
 /// Returns when the container has ended, however often asking fails.

@@ -1,6 +1,6 @@
 //! `swarm rebalance`
 
-use swarm_proto::v1::{RebalanceRequest, Task};
+use swarm_proto::v1::{RebalanceRequest, RebalanceResponse, Task};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
@@ -28,12 +28,11 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
         budget: flags.budget,
         dry_run: flags.dry_run,
     };
-    let moves = daemon
-        .control()
-        .rebalance(request)
-        .await?
-        .into_inner()
-        .moves;
+    let RebalanceResponse { moves, skipped } =
+        daemon.control().rebalance(request).await?.into_inner();
+    for one in skipped {
+        output::line(&format!("Skipping {}: {}", one.service, one.reason))?;
+    }
     if moves.is_empty() {
         return output::line(
             "Nothing to move. Services that write to their node, are not at rest, or would stop serving are left alone.",

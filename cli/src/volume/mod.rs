@@ -1,5 +1,7 @@
 //! `swarm volume …`: directories of this node with a name, for its containers.
 
+mod owners;
+
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
@@ -17,10 +19,13 @@ const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 /// Manage the volumes of this node
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Assign(owners::Assign),
     Create(Create),
     Inspect(Inspect),
     #[command(alias = "list")]
     Ls(Ls),
+    /// List which deployers may mount the volumes of this node
+    Owners,
     Prune(Prune),
     #[command(alias = "remove")]
     Rm(Rm),
@@ -91,9 +96,11 @@ pub struct Rm {
 /// Runs the verb.
 pub async fn run(command: Command, engine: &Engine) -> Result {
     match command {
+        Command::Assign(flags) => owners::assign(flags, engine).await,
         Command::Create(flags) => create(flags, engine).await,
         Command::Inspect(flags) => inspect(flags, engine).await,
         Command::Ls(flags) => ls(flags, engine).await,
+        Command::Owners => owners::list(engine).await,
         Command::Prune(flags) => prune(flags, engine).await,
         Command::Rm(flags) => rm(flags, engine).await,
     }

@@ -11,6 +11,7 @@ pub mod networks;
 pub mod show;
 pub mod stats;
 pub mod status;
+pub mod volume_owners;
 pub mod volumes;
 pub mod warnings;
 

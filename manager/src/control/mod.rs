@@ -19,7 +19,7 @@ mod node;
 mod of_agents;
 mod page;
 mod ports;
-mod privileges;
+pub(crate) mod privileges;
 mod redact;
 mod references;
 mod revisions;
@@ -190,8 +190,20 @@ impl Control {
         person.try_for_each(|person| rights::check(state, person, actions))
     }
 
+    fn record_claims(&self, state: &State, actions: &mut Vec<StoreAction>) {
+        if let Some(person) = &self.person {
+            rights::claims::record(state, person, actions);
+        }
+    }
+
     /// Commits, and returns this replica's state once it has the write.
-    async fn write(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
+    async fn write(&self, mut actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
+        self.record_claims(&self.consensus.store().state(), &mut actions);
+        self.commit(actions).await
+    }
+
+    /// Like [`Self::write`], for actions whose volume claims are recorded.
+    async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {
             return Err(Status::failed_precondition(crate::adoption::GATHERING));

@@ -132,6 +132,7 @@ impl Control {
     /// Fills in who leads, and whom the leader hears.
     async fn observe(&self, nodes: &mut [Node]) -> Result<(), Status> {
         nodes.iter_mut().for_each(tell_problems);
+        nodes.iter_mut().for_each(super::redact::node);
         if nodes.iter().all(|node| node.manager_status.is_none()) {
             return Ok(());
         }

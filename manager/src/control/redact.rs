@@ -2,7 +2,7 @@
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
-    Cluster, Config, Object, Secret, Service, ServiceSpec, Task, TaskSpec, object,
+    Cluster, Config, Node, Object, Secret, Service, ServiceSpec, Task, TaskSpec, object,
 };
 
 pub(super) fn cluster(cluster: &mut Cluster) {
@@ -16,6 +16,11 @@ pub(super) fn cluster(cluster: &mut Cluster) {
         .backup_schedule
         .iter_mut()
         .for_each(|schedule| schedule.key.clear());
+}
+
+/// Every user sees nodes, but not the volumes of other teams.
+pub(super) fn node(node: &mut Node) {
+    node.restricted_volumes.clear();
 }
 
 pub(super) fn service(service: &mut Service) {
@@ -49,12 +54,8 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Task(found)) => task(found),
         Some(object::Object::Secret(found)) => secret(found),
         Some(object::Object::Config(found)) => config(found),
-        Some(
-            object::Object::Node(_)
-            | object::Object::Network(_)
-            | object::Object::ClusterContainer(_),
-        )
-        | None => {}
+        Some(object::Object::Node(found)) => node(found),
+        Some(object::Object::Network(_) | object::Object::ClusterContainer(_)) | None => {}
         // Nobody is told of them.
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) => {
             changed.object = None;

@@ -8,7 +8,7 @@ use swarm_store::State;
 use tonic::Status;
 
 use super::service::{keep_credentials, service_id, shown};
-use super::{Control, bounded, error, expecting, found, redact, update, written};
+use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
 
 /// The feature level since which managers number specs and keep the earlier ones.
 const SINCE: u32 = 2;
@@ -60,6 +60,7 @@ impl Control {
         // How many there are is no matter of versions.
         spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
+        privileges::check(&state, old.spec.as_ref(), &spec)?;
         let new = Service {
             spec: Some(spec),
             revision: old.revision + 1,

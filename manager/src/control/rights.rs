@@ -1,6 +1,14 @@
 //! Which objects a person may see and change. Pure.
 //!
 //! Which methods a role may call is decided before. Here each action of a write is looked at, whatever request has made it.
+//! A service is judged by its [`Effects`], not by the words of its spec.
+
+pub(super) mod claims;
+mod effects;
+mod names;
+#[cfg(test)]
+mod tests;
+mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,18 +17,17 @@ use futures::TryStreamExt as _;
 use swarm_identity::Person;
 use swarm_identity::person::Need;
 use swarm_proto::defaults::STACK_LABEL;
-use swarm_proto::network::Driver;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
-use swarm_proto::v1::{
-    Annotations, LogDriver, MountType, NetworkSpec, Object, ObjectKind, Rights, Service,
-    ServiceSpec, StoreAction, TaskSpec,
-};
-use swarm_store::{State, files_of, uses};
+use swarm_proto::v1::{Annotations, Object, ObjectKind, Rights, Service, ServiceSpec, StoreAction};
+use swarm_store::{State, uses};
 use tonic::Status;
 
+use self::effects::{Effects, admin_network, rollback_target};
+use self::names::Names;
+use self::volumes::Volumes;
 use super::watch::MessageStream;
-use super::{ports, privileges, revisions};
+use super::{ports, revisions};
 
 fn annotations(object: &Kind) -> Option<&Annotations> {
     match object {
@@ -43,7 +50,7 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
     match &object.object {
         _ if !rights.are_limited() => true,
         Some(Kind::Cluster(_) | Kind::Node(_)) => true,
-        Some(Kind::Network(network)) if network.is(|spec| spec.ingress) => true,
+        Some(Kind::Network(network)) => rights.see_network(network),
         Some(Kind::StackRevision(revision)) => rights.cover(&BTreeMap::from([(
             STACK_LABEL.to_owned(),
             revision.stack.clone(),
@@ -87,6 +94,8 @@ pub(super) fn check(state: &State, person: &Person, actions: &[StoreAction]) -> 
     let deployer = Deployer {
         state,
         rights: &person.rights,
+        names: Names::new(state, &person.rights),
+        volumes: Volumes::new(state, &person.rights),
     };
     actions
         .iter()
@@ -128,6 +137,8 @@ pub(super) fn check_stack(state: &State, person: &Person, stack: &str) -> Result
 struct Deployer<'a> {
     state: &'a State,
     rights: &'a Rights,
+    names: Names<'a>,
+    volumes: Volumes<'a>,
 }
 
 fn for_admins<T>(what: &str) -> Result<T, String> {
@@ -145,8 +156,8 @@ impl Deployer<'_> {
             }
             Some(Action::Create(new) | Action::Update(new)) => {
                 let old = self.may_touch(new.kind(), new.id())?;
-                self.may_join_stack(new, old.as_ref())?;
-                self.may_write(new)
+                self.may_write(new)?;
+                self.may_name(new, old.as_ref())
             }
             Some(Action::Remove(removed)) => removed
                 .r#ref
@@ -161,9 +172,6 @@ impl Deployer<'_> {
     /// What is there under this ID, if anything, may be changed, removed and used. Returns it.
     fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<Option<Object>, String> {
         let old = match kind {
-            ObjectKind::Network if self.state.ingress_network() == Some(id) => {
-                return for_admins("the ingress network");
-            }
             ObjectKind::Network => self.state.network(id).map(Object::from),
             ObjectKind::Service => self.state.service(id).map(Object::from),
             ObjectKind::Secret => self.state.secret(id).map(Object::from),
@@ -171,22 +179,22 @@ impl Deployer<'_> {
             ObjectKind::StackRevision | ObjectKind::StagedPart => None,
             other => return for_admins(&format!("changing a {}", other.word())),
         };
-        old.iter().try_for_each(|old| self.has_labels(old))?;
+        old.iter().try_for_each(|old| self.may_have(old))?;
         Ok(old)
     }
 
-    fn has_labels(&self, object: &Object) -> Result<(), String> {
-        let name = object
-            .object
-            .as_ref()
-            .and_then(annotations)
-            .map_or("", |named| &named.name);
-        match is_within(self.rights, object) {
-            true => Ok(()),
-            false => Err(format!(
-                "{} {name} does not have the labels of your role",
-                object.kind().word()
-            )),
+    /// Checks that the object is within the limits, and of a kind that deployers may have.
+    fn may_have(&self, object: &Object) -> Result<(), String> {
+        if !is_within(self.rights, object) {
+            return Err(format!(
+                "{} {} does not have the labels of your role",
+                object.kind().word(),
+                name_of(object)
+            ));
+        }
+        match &object.object {
+            Some(Kind::Network(network)) => admin_network(network).map_or(Ok(()), for_admins),
+            _ => Ok(()),
         }
     }
 
@@ -196,162 +204,109 @@ impl Deployer<'_> {
                 part.actions.iter().try_for_each(|action| self.may(action))
             }
             Some(Kind::StackRevision(_)) => Ok(()),
-            Some(Kind::Network(network))
-                if network.kind() == Driver::Macvlan || network.is(|spec| spec.ingress) =>
-            {
-                for_admins("a macvlan or ingress network")
-            }
-            // Its nodes would answer for any address on their link.
-            Some(Kind::Network(network)) if network.is(NetworkSpec::is_routed) => {
-                for_admins("a network with routed addresses")
-            }
-            Some(Kind::Service(service)) => {
-                self.has_labels(new).and_then(|()| self.may_run(service))
-            }
+            Some(Kind::Service(service)) => self.may_have(new).and_then(|()| self.may_run(service)),
             Some(Kind::Secret(_) | Kind::Config(_)) => {
-                self.has_labels(new).and_then(|()| self.may_feed(new))
+                self.may_have(new).and_then(|()| self.may_feed(new))
             }
-            _ => self.has_labels(new),
+            _ => self.may_have(new),
         }
     }
 
-    /// A deployment writes its secrets into whatever has the stack's label. So a person with limits may use only labels of his own stacks.
-    fn may_join_stack(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
-        let limits = &self.rights.labels;
-        let prefix = self.prefix();
-        match stack_of(new) {
-            Some(stack)
-                if !limits.contains_key(STACK_LABEL)
-                    && old.and_then(stack_of) != Some(stack)
-                    && !format!("{stack}_").starts_with(&prefix) =>
-            {
-                Err(format!(
-                    "stack {stack} must be called {}, or begin with {prefix}",
-                    prefix.trim_end_matches('_')
-                ))
-            }
-            _ => Ok(()),
+    /// Checks a new name and a new stack label. A deployment writes its secrets into whatever has the stack's label.
+    fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
+        if let Some(stack) = stack_of(new).filter(|stack| old.and_then(stack_of) != Some(stack)) {
+            self.names.check_stack(stack)?;
         }
-    }
-
-    /// What the names of his volumes and stacks begin with: "shop_". Empty without limits.
-    fn prefix(&self) -> String {
-        let values = self.rights.labels.values();
-        values.map(|value| format!("{value}_")).collect()
+        match old {
+            Some(_) => Ok(()),
+            None => self.names.check_object(new.kind(), name_of(new)),
+        }
     }
 
     /// To change a secret or config is to change the services that use it: it may be their program.
     fn may_feed(&self, file: &Object) -> Result<(), String> {
-        let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
         for user in self.state.services() {
-            if user.spec.iter().any(|spec| uses_it(&spec)) {
+            let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
+            if let Some(spec) = user.spec.as_ref().filter(uses_it) {
                 self.may_touch(ObjectKind::Service, &user.id)?;
+                self.may_get(&user.id, spec, true)?;
+                self.may_roll_back_to(&user.id, rollback_target(Some(&**user), user))?;
             }
-            // A rollback puts that one back, without asking anybody.
-            let before = user.history.last().and_then(|before| before.spec.as_ref());
-            let specs = user.spec.iter().chain(before);
-            specs.filter(uses_it).try_for_each(check_unprivileged)?;
+            let previous = user
+                .history
+                .last()
+                .and_then(|earlier| earlier.spec.as_ref());
+            self.may_roll_back_to(&user.id, previous.filter(uses_it))?;
         }
         Ok(())
     }
 
     /// What an admin has given a service, a deployer may scale. Another program in it would have it too.
-    fn may_run(&self, service: &Service) -> Result<(), String> {
-        let old = self.state.service(&service.id);
-        if let (Some(old), Some(spec)) = (old, &service.spec)
-            && (old.spec == service.spec || revisions::is_scaled(old, spec))
-        {
-            return Ok(());
-        }
-        // The old one too: an update that fails on purpose would bring it back.
-        let mut specs = service
-            .spec
-            .iter()
-            .chain(old.and_then(|old| old.spec.as_ref()));
-        specs.try_for_each(check_unprivileged)?;
-        let before = old.and_then(|old| task_of(old));
-        let Some(task) = task_of(service).filter(|task| Some(*task) != before) else {
+    fn may_run(&self, new: &Service) -> Result<(), String> {
+        let old = self.state.service(&new.id).map(|old| &**old);
+        let Some(spec) = new.spec.as_ref().filter(|_| !is_only_scaled(old, new)) else {
             return Ok(());
         };
-        // What an admin has attached it to, it stays on.
-        let had = |id: &str| {
-            before
-                .iter()
-                .flat_map(|old| &old.networks)
-                .any(|old| old.target == id)
-        };
-        for network in task.networks.iter().filter(|network| !had(&network.target)) {
-            self.may_touch(ObjectKind::Network, &network.target)?;
-        }
-        for kind in [ObjectKind::Secret, ObjectKind::Config] {
-            for file in task
-                .container
-                .iter()
-                .flat_map(|container| files_of(container, kind))
-            {
-                self.may_touch(kind, &file.id)?;
-            }
-        }
-        // Volumes are the nodes', and have no labels here. Their names say whose they are.
-        let prefix = self.prefix();
-        let mut mounts = task
-            .container
-            .iter()
-            .flat_map(|container| &container.mounts);
-        match mounts.find(|mount| !mount.source.is_empty() && !mount.source.starts_with(&prefix)) {
-            Some(mount) => Err(format!(
-                "the name of volume {} must begin with {prefix}",
-                mount.source
-            )),
-            None => Ok(()),
-        }
+        let before = old.and_then(|old| old.spec.as_ref());
+        check_unprivileged(&Effects::of(self.state, &new.id, before))?;
+        let has_new_tasks = before.is_none_or(|before| before.task != spec.task);
+        self.may_get(&new.id, spec, has_new_tasks)?;
+        // An update that fails on purpose brings it back.
+        let target = rollback_target(old, new);
+        self.may_roll_back_to(&new.id, target.filter(|target| Some(*target) != before))
     }
-}
 
-fn task_of(service: &Service) -> Option<&TaskSpec> {
-    service.spec.as_ref()?.task.as_deref()
-}
+    fn may_roll_back_to(&self, service_id: &str, spec: Option<&ServiceSpec>) -> Result<(), String> {
+        let checked = spec.map_or(Ok(()), |spec| self.may_get(service_id, spec, true));
+        checked.map_err(|why| format!("{why} (in the version that a rollback would restore)"))
+    }
 
-fn check_unprivileged(spec: &ServiceSpec) -> Result<(), String> {
-    spec.task
-        .as_deref()
-        .and_then(right_over_node)
-        .map_or(Ok(()), |right| {
-            for_admins(&format!("a service with {right}"))
+    /// Checks all that the service gets with `spec`. The networks, log address and volumes of its present spec it may keep.
+    /// `with_files`: its program may change, which could then read its secrets and configs.
+    fn may_get(
+        &self,
+        service_id: &str,
+        spec: &ServiceSpec,
+        with_files: bool,
+    ) -> Result<(), String> {
+        let old = self.state.service(service_id).map(|old| &**old);
+        let had = Effects::of(
+            self.state,
+            service_id,
+            old.and_then(|old| old.spec.as_ref()),
+        );
+        let gets = Effects::of(self.state, service_id, Some(spec));
+        for network in gets.networks.iter().filter(|id| !had.networks.contains(id)) {
+            self.may_touch(ObjectKind::Network, network)?;
+        }
+        check_unprivileged(&gets)?;
+        if gets.remote_log.is_some() && gets.remote_log != had.remote_log {
+            return for_admins("a log driver that connects from the node to a network address");
+        }
+        for (kind, id) in gets.files.iter().filter(|_| with_files) {
+            self.may_touch(*kind, id)?;
+        }
+        let mut volumes = gets.volumes.iter();
+        volumes.try_for_each(|volume| {
+            self.volumes
+                .check(old, volume, had.volumes.contains(volume))
         })
+    }
 }
 
-/// The first thing by which a task's program could become root of its node.
-fn right_over_node(task: &TaskSpec) -> Option<&'static str> {
-    if let Some(host) = &task.host {
-        let network = (!host.network_mode.is_empty()).then_some("the host's network");
-        if let Some(right) = privileges::needed(host).first().copied().or(network) {
-            return Some(right);
-        }
-    }
-    let container = task.container.as_ref()?;
-    let mut destinations = task.log_driver.iter().flat_map(LogDriver::destination);
-    [
-        (!container.capability_add.is_empty(), "added capabilities"),
-        (
-            container
-                .mounts
-                .iter()
-                .any(|mount| mount.r#type() == MountType::Bind),
-            "a bind mount",
-        ),
-        (
-            container
-                .mounts
-                .iter()
-                .any(|mount| !mount.volume_options.is_empty()),
-            "options of a volume",
-        ),
-        (
-            destinations.any(|destination| destination.names_a_file()),
-            "a log option that names a file of the host",
-        ),
-    ]
-    .into_iter()
-    .find_map(|(has, right)| has.then_some(right))
+fn name_of(object: &Object) -> &str {
+    let named = object.object.as_ref().and_then(annotations);
+    named.map_or("", |named| &named.name)
+}
+
+/// Whether `new` has the spec of `old`, apart from the number of replicas.
+fn is_only_scaled(old: Option<&Service>, new: &Service) -> bool {
+    old.zip(new.spec.as_ref())
+        .is_some_and(|(old, spec)| old.spec == new.spec || revisions::is_scaled(old, spec))
+}
+
+fn check_unprivileged(effects: &Effects<'_>) -> Result<(), String> {
+    (effects.privilege.as_ref()).map_or(Ok(()), |privilege| {
+        for_admins(&format!("a service with {privilege}"))
+    })
 }

@@ -79,7 +79,10 @@ impl Control {
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
         let annotations = spec.annotations.get_or_insert_default();
         if annotations.name.is_empty() {
-            annotations.name = unused_name(&*self.state().await?);
+            // With an underscore it would be a name of another team's stack.
+            let is_limited = self.person.iter().any(|person| person.rights.are_limited());
+            let separator = if is_limited { "-" } else { "_" };
+            annotations.name = unused_name(&*self.state().await?, separator);
         }
         // What needs no state is refused without asking for one.
         validate::service_spec(&spec).map_err(error::invalid)?;
@@ -351,10 +354,10 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
 }
 
 /// A name for a service that was given none, as Docker does it: "wiggly_yak".
-fn unused_name(state: &State) -> String {
+fn unused_name(state: &State, separator: &str) -> String {
     // A number too when most short ones are taken.
     let drawn = (0..16).filter_map(|attempt| {
-        let name = petname::petname(2, "_")?;
+        let name = petname::petname(2, separator)?;
         Some(match attempt {
             0..8 => name,
             _ => format!("{name}{}", rand::random_range(0..1_000_000)),

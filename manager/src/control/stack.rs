@@ -121,6 +121,9 @@ impl Control {
             }
             let now = (self.clock)();
             let mut planned = plan(&state, now)?;
+            // Also for a dry run, and before any part is staged.
+            self.check_rights(&state, &planned.actions)?;
+            self.record_claims(&state, &mut planned.actions);
             // Taking back what cannot be had back is a deployment, too: the one before is next.
             if dry_run || (planned.actions.is_empty() && undoes == 0) {
                 return Ok(planned.shown(&state, 0));
@@ -149,7 +152,7 @@ impl Control {
     ) -> Result<Arc<State>, Status> {
         let size: usize = actions.iter().map(|action| action.encoded_len() + 8).sum();
         if size < TRANSACTION_MAX - 1024 {
-            return self.write(actions).await;
+            return self.commit(actions).await;
         }
         let abandoned = state.staged_parts().filter(|part| {
             let made = part.meta.and_then(|meta| meta.created_at);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message as _;
 use swarm_proto::level;
 use swarm_proto::v1::{
     RebalanceRequest, RebalanceResponse, ReportUsageResponse, ServiceUsage, StoreAction,
@@ -15,6 +16,8 @@ use crate::scheduler::rebalance;
 /// A measurement is written when it differs by a tenth from the last, and by so much: processors, memory, requests.
 /// So a cluster at rest writes nothing.
 const NOTABLE: [u64; 3] = [20_000_000, 4 << 20, 1];
+/// Bytes of one node's restricted volumes in the state. The node itself enforces the rest.
+const RESTRICTED_BYTES: usize = 64 << 10;
 /// Moves of one request.
 const BUDGET_MAX: u32 = 1000;
 
@@ -42,11 +45,20 @@ impl Control {
         report
             .usage
             .retain(|service, _| service.is_empty() || own.contains(service.as_str()));
-        if state
-            .node(&report.node_id)
-            .is_some_and(|node| is_news(&node.usage, &report.usage))
-            && state.feature_level() >= level::OPERATIONS
-        {
+        let feature_level = state.feature_level();
+        let mut room = match feature_level >= level::OWNERSHIP {
+            true => RESTRICTED_BYTES,
+            false => 0,
+        };
+        report.restricted_volumes.retain(|name, ownership| {
+            room = room.saturating_sub(name.len() + ownership.encoded_len() + 8);
+            room > 0
+        });
+        let has_news = state.node(&report.node_id).is_some_and(|node| {
+            is_news(&node.usage, &report.usage)
+                || node.restricted_volumes != report.restricted_volumes
+        });
+        if has_news && feature_level >= level::OPERATIONS {
             let action = Some(store_action::Action::Usage(report));
             self.write(vec![StoreAction { action }]).await?;
         }
@@ -81,7 +93,11 @@ impl Control {
         if !request.dry_run && !moves.is_empty() {
             self.write(rebalance::actions(&state, &moves)).await?;
         }
-        Ok(RebalanceResponse { moves })
+        let skipped = rebalance::skipped(&state).take(BUDGET_MAX as usize);
+        Ok(RebalanceResponse {
+            moves,
+            skipped: skipped.collect(),
+        })
     }
 }
 

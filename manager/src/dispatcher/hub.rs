@@ -634,7 +634,10 @@ impl Registry {
     /// What a session must know beside its assignments.
     fn info(&self, node_id: &NodeId, leaderless: bool) -> SessionInfo {
         SessionInfo {
-            node: self.state.node(node_id).map(|node| (**node).clone()),
+            node: self.state.node(node_id).map(|node| Node {
+                restricted_volumes: Default::default(),
+                ..Node::clone(node)
+            }),
             managers: self.managers.clone(),
             leaderless,
             ..cluster_info(&self.state)

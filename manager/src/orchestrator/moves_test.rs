@@ -78,6 +78,7 @@ fn measure(world: &mut World, node: &str, used: &[(&str, u32, u64)]) {
     let report = UsageReport {
         node_id: node.to_owned(),
         usage: usage.collect(),
+        ..UsageReport::default()
     };
     world.write([StoreAction {
         action: Some(store_action::Action::Usage(report)),
@@ -205,6 +206,50 @@ fn a_node_that_returns_gets_its_share_within_the_budget() {
         [1, 2, 0]
     );
     assert!(nodes.iter().all(|node| count_on(&world, "web", node) == 3));
+}
+
+#[test]
+fn a_task_that_may_hold_data_in_its_container_is_not_moved() {
+    let (mut world, nodes) = cluster(2);
+    world.set_availability(&nodes[1], NodeAvailability::Pause);
+    world.service("db", 4, |_| {});
+    world.settle();
+    world.set_availability(&nodes[1], NodeAvailability::Active);
+    let reasons = |world: &World| -> Vec<String> {
+        let skipped = rebalance::skipped(world.state());
+        skipped.map(|skipped| skipped.reason).collect()
+    };
+    let set_level = |world: &mut World, level| {
+        world.change_node(&nodes[0], |node| {
+            node.description.get_or_insert_default().feature_level = level;
+        });
+    };
+    // An older agent does not report it.
+    set_level(&mut world, 7);
+    assert_eq!(rebalanced(&mut world, 10), 0);
+    assert!(reasons(&world)[0].contains("upgrade"));
+    set_level(&mut world, swarm_proto::level::LEVEL);
+    assert!(reasons(&world).is_empty());
+    assert!(!rebalance::plan(world.state(), 10, Duration::ZERO).is_empty());
+    let tasks = world.running("db");
+    let reports: Vec<StoreAction> = (tasks.iter())
+        .map(|task| {
+            let mut status = task.status.clone().unwrap();
+            status.order += 1;
+            let reason = status.reason.insert(Default::default());
+            reason.code = swarm_proto::volumes::UNMOUNTED_VOLUME.to_owned();
+            reason.message = "VOLUME /data".to_owned();
+            let update = swarm_proto::v1::TaskStatusUpdate {
+                task_id: task.id.clone(),
+                status: Some(status),
+            };
+            let action = Some(store_action::Action::TaskStatus(update));
+            StoreAction { action }
+        })
+        .collect();
+    world.write(reports);
+    assert_eq!(rebalanced(&mut world, 10), 0);
+    assert_eq!(reasons(&world), ["VOLUME /data"]);
 }
 
 #[test]

@@ -500,6 +500,7 @@ impl<'a> Pass<'a> {
             not_before: not_before.map(timestamp),
             restarts,
             run: self.run,
+            volume_claims: self.service.task_claims(),
             ..Task::default()
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::defaults::UPDATE_MONITOR;
+use swarm_proto::privileges::check_allowed;
 use swarm_proto::v1::{
     FailureAction, RestartCondition, Service, ServiceRevision, ServiceSpec, Task, TaskState,
     Transaction, UpdateConfig, UpdateState, UpdateStatus, object,
@@ -168,6 +169,10 @@ fn go_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> R
         mode: service.spec.as_ref().and_then(|spec| spec.mode),
         ..spec
     });
+    if let Some(spec) = &spec {
+        let cluster = pass.state.cluster().map(|cluster| &**cluster);
+        check_allowed(cluster, service.spec.as_ref(), spec)?;
+    }
     let service = Service {
         spec,
         revision: service.revision + 1,

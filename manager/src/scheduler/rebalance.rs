@@ -7,8 +7,12 @@ use std::time::Duration;
 
 use swarm_proto::ServiceId;
 use swarm_proto::defaults::USAGE_INTERVAL;
+use swarm_proto::level::OWNERSHIP;
 use swarm_proto::names::task_short_name;
-use swarm_proto::v1::{Move, Service, StoreAction, Task, UpdateOrder, UpdateState, object};
+use swarm_proto::v1::{
+    Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState, object,
+};
+use swarm_proto::volumes::UNMOUNTED_VOLUME;
 use swarm_store::State;
 use tokio::time::Instant;
 
@@ -48,6 +52,34 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
     let has_data = Needs::of(tasks.first()?).has_volumes
         || mounts.any(|mount| !mount.read_only && !mount.source.is_empty());
     (is_at_rest && serves_on && !has_data).then_some(tasks)
+}
+
+/// Returns why the task's container may hold data that no mount of its spec shows.
+fn hidden_data(state: &State, task: &Task) -> Option<String> {
+    let reason = task.status.as_ref()?.reason.as_ref();
+    if let Some(reason) = reason.filter(|reason| reason.code == UNMOUNTED_VOLUME) {
+        return Some(reason.message.clone());
+    }
+    let node = state.node(&task.node_id)?.description.as_ref()?;
+    (1..OWNERSHIP).contains(&node.feature_level).then(|| {
+        format!(
+            "node {} cannot report whether the image has a VOLUME without a mount: upgrade its swarmd",
+            node.hostname
+        )
+    })
+}
+
+/// Returns the replicated services with a task that [`plan`] leaves alone for the data in its container.
+pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
+    state.services().filter_map(|service| {
+        service.spec.as_ref()?.replicated()?;
+        let tasks = state.tasks_of_service(&service.id);
+        let mut running = tasks.filter(|task| is_live(task) && is_good(task));
+        Some(SkippedService {
+            reason: running.find_map(|task| hidden_data(state, task))?,
+            service: service.name().to_owned(),
+        })
+    })
 }
 
 /// Moves the task in the mirror if that makes the nodes more even.
@@ -134,6 +166,7 @@ pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
         .services()
         .filter_map(|service| movable(state, service))
         .flatten()
+        .filter(|task| hidden_data(state, task).is_none())
     {
         groups
             .entry((mirror.index(&task.node_id), &task.service_id))

@@ -68,6 +68,7 @@ impl Draft {
             Some(Action::NodeObservation(observation)) => self.observe(observation),
             Some(Action::Usage(report)) => {
                 self.note_usage(report);
+                self.note_restricted_volumes(report);
                 Ok(())
             }
             Some(Action::AllocateRaftId(wanted)) => self.allocate_raft_id(wanted),

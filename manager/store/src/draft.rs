@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod ports;
+mod volumes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -12,6 +12,7 @@ use serde_json::Value;
 use swarm_proto::v1::RegistryAuth;
 use tokio::sync::mpsc;
 
+use crate::owner::Owner;
 use crate::runtime::RuntimeError;
 use crate::runtime::personal::ByteStream;
 
@@ -163,6 +164,11 @@ pub trait Images: Send + Sync + 'static {
 
     /// The one that this name or ID means.
     async fn inspect(&self, image: &str) -> Result<Image, RuntimeError>;
+
+    /// Returns the paths that a container's image declares with `VOLUME`, whatever has become of the image's name.
+    async fn volumes_of(&self, _container: &Owner) -> Result<Vec<String>, RuntimeError> {
+        Ok(Vec::new())
+    }
 
     /// How it was made, the newest step first.
     async fn history(&self, image: &str) -> Result<Vec<HistoryEntry>, RuntimeError>;

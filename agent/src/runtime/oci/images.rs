@@ -281,6 +281,20 @@ impl Images for OciRuntime {
         found.await.expect("file work does not panic")
     }
 
+    async fn volumes_of(&self, container: &Owner) -> Result<Vec<String>, RuntimeError> {
+        let (store, dir) = (self.store.clone(), self.existing(container)?);
+        blocking(move || {
+            let shim = record::load(&dir).map_err(io::Error::other)?;
+            let config = raw_config(&store, &shim.image_config)?;
+            let volumes = config["config"]["Volumes"]
+                .as_object()
+                .into_iter()
+                .flatten();
+            Ok(volumes.map(|(path, _)| path.clone()).collect())
+        })
+        .await
+    }
+
     async fn history(&self, image: &str) -> Result<Vec<HistoryEntry>, RuntimeError> {
         let image = self.inspect(image).await?;
         let store = self.store.clone();

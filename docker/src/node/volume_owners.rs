@@ -1,0 +1,74 @@
+//! `swarm volume owners` and `swarm volume assign`: which deployers may mount this node's volumes. Not part of Docker's API.
+
+use std::collections::BTreeMap;
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
+
+use crate::answer::{Refusal, Reply, empty, ok};
+use crate::call::Call;
+
+/// Most owners of one assignment, and most bytes of the labels of each: a certificate's limits are no larger.
+const OWNERS_MAX: usize = 32;
+const LABEL_BYTES_MAX: usize = 512;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Assignment {
+    /// The labels of each owner. None reserves the volume for admins.
+    owners: Vec<BTreeMap<String, String>>,
+}
+
+fn shown(volume: &Volume) -> Value {
+    let ownership = volume.restriction().or_else(|| volume.ownership.clone());
+    let access = match ownership.as_ref().map(VolumeOwnership::access) {
+        None => "unowned",
+        Some(VolumeAccess::Owners) => "owners",
+        Some(VolumeAccess::Admins) => "admins",
+        Some(VolumeAccess::Assigned) => "assigned",
+    };
+    let owners = ownership.iter().flat_map(|ownership| &ownership.owners);
+    let owners: Vec<_> = owners.map(|owner| &owner.labels).collect();
+    json!({"Name": volume.name, "Access": access, "Owners": owners})
+}
+
+/// `swarm volume owners`
+pub async fn list(call: Call) -> Reply {
+    let volumes = super::containers(&call.api)?.volumes();
+    ok(&volumes.iter().map(|view| shown(&view.volume)).collect())
+}
+
+/// `swarm volume assign`
+pub async fn assign(mut call: Call) -> Reply {
+    let given: Assignment = call.json().await?;
+    let ownership = ownership(given.owners)?;
+    let own = super::containers(&call.api)?;
+    own.assign_volume(call.variable("name"), ownership).await?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, Refusal> {
+    let is_valid = |labels: &BTreeMap<String, String>| {
+        let bytes = labels.iter().map(|(key, value)| key.len() + value.len());
+        !labels.contains_key("") && bytes.sum::<usize>() <= LABEL_BYTES_MAX
+    };
+    if owners.len() > OWNERS_MAX || !owners.iter().all(is_valid) {
+        return Err(Refusal::bad(format!(
+            "invalid owners: give at most {OWNERS_MAX}, each with labels that have keys and at most {LABEL_BYTES_MAX} bytes"
+        )));
+    }
+    let access = match owners.is_empty() {
+        true => VolumeAccess::Admins,
+        false => VolumeAccess::Assigned,
+    };
+    let owners = owners.into_iter().map(|labels| VolumeOwner {
+        service_id: String::new(),
+        labels,
+    });
+    Ok(VolumeOwnership {
+        access: access.into(),
+        owners: owners.collect(),
+    })
+}

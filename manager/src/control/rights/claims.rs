@@ -1,0 +1,163 @@
+//! Records with a service which of its volumes are mounted on behalf of a deployer. Pure.
+//!
+//! A claim outlives later writes and rollbacks, also those of admins: restarting a service must not give it a volume that
+//! its node has refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use swarm_identity::Person;
+use swarm_identity::person::Need;
+use swarm_proto::level::OWNERSHIP;
+use swarm_proto::v1::object::Object as Kind;
+use swarm_proto::v1::store_action::Action;
+use swarm_proto::v1::{Object, Rights, Service, ServiceSpec, StoreAction, VolumeClaim};
+use swarm_proto::volumes::sources;
+use swarm_store::{State, uses};
+
+use super::super::{expecting, update};
+use super::effects::{Effects, rollback_target};
+use super::is_only_scaled;
+use super::volumes::Volumes;
+
+/// Sets the claims of the services that `actions` write, and adds updates for other services whose files a deployer changes.
+pub(in crate::control) fn record(state: &State, person: &Person, actions: &mut Vec<StoreAction>) {
+    let is_admin = person.has(Need::Admin);
+    if !is_admin && state.feature_level() < OWNERSHIP {
+        return;
+    }
+    let mut fed = match is_admin {
+        true => BTreeMap::new(),
+        false => with_new_files(state, actions),
+    };
+    let volumes = Volumes::new(state, &person.rights);
+    for action in actions.iter_mut() {
+        match &mut action.action {
+            Some(
+                Action::Create(Object {
+                    object: Some(Kind::Service(new)),
+                })
+                | Action::Update(Object {
+                    object: Some(Kind::Service(new)),
+                }),
+            ) => {
+                let old = state.service(&new.id).map(|old| &**old);
+                let is_fed = fed.remove(new.id.as_str()).is_some();
+                if is_admin {
+                    by_admin(state, old, new);
+                } else if is_fed || !is_only_scaled(old, new) {
+                    by_deployer(state, &volumes, &person.rights, old, new);
+                }
+                forget_unused(old, new);
+            }
+            Some(Action::Remove(removed)) => {
+                if let Some(removed) = &removed.r#ref {
+                    fed.remove(removed.id.as_str());
+                }
+            }
+            _ => {}
+        }
+    }
+    // A job's next run has the new file, though nothing else of the job is written.
+    for old in fed.into_values() {
+        let mut new = Service {
+            previous_spec: None,
+            history: Vec::new(),
+            meta: expecting(old.version()),
+            ..old.clone()
+        };
+        by_deployer(state, &volumes, &person.rights, Some(old), &mut new);
+        if new.volume_claims != old.volume_claims {
+            actions.push(update(Kind::Service(new)));
+        }
+    }
+}
+
+/// Returns the services, by ID, that use a secret or config to which `actions` give new data.
+fn with_new_files<'a>(state: &'a State, actions: &[StoreAction]) -> BTreeMap<&'a str, &'a Service> {
+    let changed = actions.iter().filter_map(|action| {
+        let Some(Action::Update(file)) = &action.action else {
+            return None;
+        };
+        let new = match file.object.as_ref()? {
+            Kind::Secret(secret) => secret.spec.as_ref()?,
+            Kind::Config(config) => config.spec.as_ref()?,
+            _ => return None,
+        };
+        let old = state.file(file.kind(), file.id())?;
+        (old.data != new.data || old.template_driver != new.template_driver).then_some(file)
+    });
+    let users = changed.flat_map(|file| {
+        let services = state.services();
+        services.filter(move |user| uses(user.spec.as_ref(), file.kind(), file.id()))
+    });
+    users.map(|user| (user.id.as_str(), &**user)).collect()
+}
+
+/// Claims every volume of the new spec and of the one that a rollback would restore. A volume that stays keeps its claim.
+fn by_deployer(
+    state: &State,
+    volumes: &Volumes<'_>,
+    rights: &Rights,
+    old: Option<&Service>,
+    new: &mut Service,
+) {
+    let had = Effects::of(state, &new.id, old.and_then(|old| old.spec.as_ref())).volumes;
+    let specs = [new.spec.as_ref(), rollback_target(old, new)];
+    let wanted = specs.map(|spec| Effects::of(state, &new.id, spec).volumes);
+    let mut claims: BTreeMap<String, VolumeClaim> = (new.volume_claims.iter())
+        .map(|claim| (claim.source.clone(), claim.clone()))
+        .collect();
+    for volume in wanted.iter().flatten() {
+        let kept = had.contains(volume);
+        if kept && claims.contains_key(volume.source) {
+            continue;
+        }
+        let claim = VolumeClaim {
+            source: volume.source.to_owned(),
+            limits: rights.labels.clone(),
+            inherited: !volume.follows_labels() && (kept || volumes.is_inherited(old, volume)),
+        };
+        claims.insert(claim.source.clone(), claim);
+    }
+    new.volume_claims = claims.into_values().collect();
+}
+
+/// Drops the claims of volumes that the admin adds, and all of a privileged spec, which no deployer can change.
+fn by_admin(state: &State, old: Option<&Service>, new: &mut Service) {
+    let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
+        return;
+    };
+    let mounts = |spec: Option<&ServiceSpec>, source: &str| {
+        spec.into_iter().flat_map(sources).any(|own| own == source)
+    };
+    let is_privileged = Effects::of(state, &new.id, Some(spec)).privilege.is_some();
+    let labels = spec.annotations.as_ref().map(|named| &named.labels);
+    let rolled_back = new.rolled_back;
+    new.volume_claims.retain_mut(|claim| {
+        let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
+        let has = mounts(Some(spec), &claim.source);
+        // The admin takes the volume away.
+        claim.inherited &= has || !had;
+        // The admin hands the service to another team.
+        for (key, value) in &mut claim.limits {
+            if let Some(label) = labels.and_then(|labels| labels.get(key)) {
+                value.clone_from(label);
+            }
+        }
+        !has || (!is_privileged && (had || rolled_back))
+    });
+}
+
+/// Drops the claims of volumes that no version of the service mounts.
+fn forget_unused(old: Option<&Service>, new: &mut Service) {
+    if new.volume_claims.is_empty() {
+        return;
+    }
+    let earlier = old.into_iter().flat_map(|old| {
+        let history = old.history.iter().flat_map(|earlier| &earlier.spec);
+        history.chain(&old.spec)
+    });
+    let used: BTreeSet<&str> = earlier.chain(&new.spec).flat_map(sources).collect();
+    new.volume_claims
+        .retain(|claim| used.contains(claim.source.as_str()));
+}

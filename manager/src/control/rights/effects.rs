@@ -1,0 +1,155 @@
+//! What a service's spec really gets in a given state. Pure.
+
+use swarm_proto::network::Driver;
+use swarm_proto::template::{self, Placeholders};
+use swarm_proto::v1::{
+    ContainerSpec, FailureAction, LogDriver, Mount, Network, NetworkSpec, NodeDescription,
+    ObjectKind, Platform, Service, ServiceSpec, Task,
+};
+use swarm_proto::{privileges, volumes};
+use swarm_store::{State, files_of};
+
+/// Stands for the task's slot in a [`NamedVolume::name`]. No volume name contains it.
+const SLOT: &str = "#";
+
+/// Everything that authorization judges of one spec.
+#[derive(Debug, Default)]
+pub(super) struct Effects<'a> {
+    /// The first thing that gives its program power over a node or the nodes' link.
+    pub(super) privilege: Option<String>,
+    /// Its log driver, if the node sends the output to a network address.
+    pub(super) remote_log: Option<&'a LogDriver>,
+    /// IDs of its networks.
+    pub(super) networks: Vec<&'a str>,
+    /// IDs of its secrets and configs.
+    pub(super) files: Vec<(ObjectKind, &'a str)>,
+    pub(super) volumes: Vec<NamedVolume<'a>>,
+}
+
+impl<'a> Effects<'a> {
+    /// Computes what the tasks of the service with this ID get with `spec`.
+    pub(super) fn of(state: &State, service_id: &str, spec: Option<&'a ServiceSpec>) -> Self {
+        let Some((spec, task)) = spec.and_then(|spec| Some((spec, spec.task.as_deref()?))) else {
+            return Self::default();
+        };
+        let networks: Vec<&str> = (task.networks.iter())
+            .map(|network| network.target.as_str())
+            .collect();
+        let of_network = |id: &&str| {
+            let network = state.network(id)?;
+            Some(format!("{} ({})", admin_network(network)?, network.name()))
+        };
+        let privilege = privileges::over_node(task).map(str::to_owned);
+        let is_remote = |driver: &&LogDriver| {
+            (driver.destination()).is_ok_and(|destination| destination.is_on_the_network())
+        };
+        let files = |kind| {
+            let containers = task.container.iter();
+            let files = containers.flat_map(move |container| files_of(container, kind));
+            files.map(move |file| (kind, file.id.as_str()))
+        };
+        Self {
+            privilege: privilege.or_else(|| networks.iter().find_map(of_network)),
+            remote_log: task.log_driver.as_ref().filter(is_remote),
+            networks,
+            files: (files(ObjectKind::Secret).chain(files(ObjectKind::Config))).collect(),
+            volumes: volumes::sources(spec)
+                .map(|source| NamedVolume::new(service_id, spec, source))
+                .collect(),
+        }
+    }
+}
+
+/// Describes the network, if only admins may create, change, remove and use it.
+pub(super) fn admin_network(network: &Network) -> Option<&'static str> {
+    if network.is(|spec| spec.ingress) {
+        Some("the ingress network")
+    } else if network.kind() == Driver::Macvlan {
+        Some("a macvlan network")
+    } else {
+        // Its nodes answer for any of its addresses on their link.
+        (network.is(NetworkSpec::is_routed)).then_some("a network with routed addresses")
+    }
+}
+
+/// Returns the spec that the orchestrator restores, without asking anybody, if the update to `new` fails.
+pub(super) fn rollback_target<'a>(
+    old: Option<&'a Service>,
+    new: &Service,
+) -> Option<&'a ServiceSpec> {
+    let (old, update) = (old?, new.spec.as_ref()?.update?);
+    if new.rolled_back || update.failure_action() != FailureAction::Rollback {
+        return None;
+    }
+    match new.revision > old.revision {
+        true => old.spec.as_ref(),
+        false => old.history.last()?.spec.as_ref(),
+    }
+}
+
+/// A volume that a spec mounts by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NamedVolume<'a> {
+    /// As in the mount.
+    pub(super) source: &'a str,
+    /// With templates expanded: [`SLOT`] for the slot, and a marker for what else differs from task to task.
+    pub(super) name: String,
+}
+
+impl<'a> NamedVolume<'a> {
+    fn new(service_id: &str, spec: &ServiceSpec, source: &'a str) -> Self {
+        let name = source
+            .contains("{{")
+            .then(|| expand(service_id, spec, source));
+        Self {
+            source,
+            name: name.flatten().unwrap_or_else(|| source.to_owned()),
+        }
+    }
+
+    /// Whether a task mounts the volume `name`, as far as is known before tasks exist. Nodes decide the rest.
+    pub(super) fn matches(&self, name: &str) -> bool {
+        let rest = (self.name.split_once(SLOT)).and_then(|(before, _)| name.strip_prefix(before));
+        let rest = rest.unwrap_or_default();
+        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+        self.name == name || (1..=digits).any(|end| self.name.replace(SLOT, &rest[..end]) == name)
+    }
+
+    /// Whether a change of the service's labels makes it another volume.
+    pub(super) fn follows_labels(&self) -> bool {
+        self.source.contains("{{") && self.source.contains(".Service.Labels")
+    }
+}
+
+fn expand(service_id: &str, spec: &ServiceSpec, source: &str) -> Option<String> {
+    let task = Task {
+        id: "<task>".to_owned(),
+        service_id: service_id.to_owned(),
+        service_annotations: spec.annotations.clone().map(Into::into),
+        slot: u64::MAX,
+        ..Task::default()
+    };
+    let node = NodeDescription {
+        hostname: "<hostname>".to_owned(),
+        platform: Some(Platform {
+            architecture: "<architecture>".to_owned(),
+            os: "<os>".to_owned(),
+        }),
+        ..NodeDescription::default()
+    };
+    let mut container = ContainerSpec {
+        mounts: vec![Mount {
+            source: source.to_owned(),
+            ..Mount::default()
+        }],
+        ..ContainerSpec::default()
+    };
+    let place = Placeholders {
+        task: &task,
+        node_id: "<node>",
+        node: &node,
+    };
+    template::expand(&mut container, place).ok()?;
+    let name = container.mounts.pop()?.source;
+    Some(name.replace(&u64::MAX.to_string(), SLOT))
+}

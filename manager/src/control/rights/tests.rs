@@ -1,0 +1,409 @@
+//! Deployers' writes, through the Control API.
+
+use swarm_proto::v1::{
+    ContainerSpec, CreateFileRequest, CreateServiceRequest, FailureAction, FileReference, FileSpec,
+    LogDriver, Mount, MountType, NetworkAttachmentConfig, NodeDescription, NodeRole, PersonRole,
+    RemoveNetworkRequest, ReplicatedJob, RollbackServiceRequest, ServiceMode, UpdateConfig,
+    UpdateFileRequest, UpdateServiceRequest, UsageReport, VolumeAccess, VolumeOwner,
+    VolumeOwnership, service_mode,
+};
+use swarm_store::Consensus as _;
+use swarm_store::testing::{create, network, node};
+use tonic::Code;
+
+use super::super::Control;
+use super::super::testing::{Bench, service_spec};
+use super::*;
+
+fn of_stack(stack: &str) -> BTreeMap<String, String> {
+    let label = (!stack.is_empty()).then(|| (STACK_LABEL.to_owned(), stack.to_owned()));
+    label.into_iter().collect()
+}
+
+fn admin(bench: &Bench) -> Control {
+    Control {
+        person: Some(Arc::new(Person::admin("root"))),
+        ..bench.control.clone()
+    }
+}
+
+/// A deployer limited to this stack; without limits if it is empty.
+fn deployer(bench: &Bench, stack: &str) -> Control {
+    let mut person = Person::admin("dan");
+    person.rights.set_role(PersonRole::Deploy);
+    person.rights.labels = of_stack(stack);
+    Control {
+        person: Some(Arc::new(person)),
+        ..bench.control.clone()
+    }
+}
+
+fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
+    spec.task.as_mut().unwrap().container.as_mut().unwrap()
+}
+
+/// Sources that begin with a slash are bind mounts.
+fn spec(stack: &str, name: &str, sources: &[&str]) -> ServiceSpec {
+    let mut spec = service_spec(name);
+    spec.annotations.as_mut().unwrap().labels = of_stack(stack);
+    let mounts = sources.iter().enumerate().map(|(at, source)| Mount {
+        r#type: match source.starts_with('/') {
+            true => MountType::Bind.into(),
+            false => MountType::Volume.into(),
+        },
+        source: (*source).to_owned(),
+        target: format!("/m{at}"),
+        ..Mount::default()
+    });
+    container(&mut spec).mounts = mounts.collect();
+    spec
+}
+
+async fn make(user: &Control, spec: ServiceSpec) -> Result<Service, Status> {
+    let request = CreateServiceRequest { spec: Some(spec) };
+    Ok(user.create_service(request).await?.service.unwrap())
+}
+
+fn stored(user: &Control, name: &str) -> Arc<Service> {
+    let state = user.consensus.store().state();
+    state.service_by_name(name).unwrap().clone()
+}
+
+async fn change(
+    user: &Control,
+    name: &str,
+    edit: impl FnOnce(&mut ServiceSpec),
+) -> Result<Service, Status> {
+    let old = stored(user, name);
+    let mut spec = old.spec.clone().unwrap();
+    edit(&mut spec);
+    let request = UpdateServiceRequest {
+        service_id: old.id.clone(),
+        version: old.version(),
+        spec: Some(spec),
+    };
+    user.update_service(request).await
+}
+
+fn new_image(spec: &mut ServiceSpec) {
+    container(spec).image.push('x');
+}
+
+async fn roll_back(user: &Control, name: &str) -> Result<Service, Status> {
+    let request = RollbackServiceRequest {
+        r#ref: name.to_owned(),
+        ..RollbackServiceRequest::default()
+    };
+    user.rollback_service(request).await
+}
+
+fn program(data: &'static str) -> Option<FileSpec> {
+    Some(FileSpec {
+        annotations: Some(Annotations {
+            name: "program".to_owned(),
+            ..Annotations::default()
+        }),
+        data: data.into(),
+        ..FileSpec::default()
+    })
+}
+
+async fn create_program(user: &Control) {
+    let spec = program("true");
+    user.create_config(CreateFileRequest { spec })
+        .await
+        .unwrap();
+}
+
+fn use_program(spec: &mut ServiceSpec) {
+    container(spec).configs = vec![FileReference {
+        name: "program".to_owned(),
+        ..FileReference::default()
+    }];
+}
+
+async fn update_program(user: &Control) -> Result<(), Status> {
+    let request = UpdateFileRequest {
+        r#ref: "program".to_owned(),
+        spec: program("exit 1"),
+        ..UpdateFileRequest::default()
+    };
+    user.update_config(request).await.map(drop)
+}
+
+/// The sources and whether each is inherited.
+fn claims(user: &Control, name: &str) -> Vec<(String, bool)> {
+    let claims = stored(user, name).task_claims().into_iter();
+    claims
+        .map(|claim| (claim.source, claim.inherited))
+        .collect()
+}
+
+#[track_caller]
+fn denied<T: std::fmt::Debug>(result: Result<T, Status>, why: &str) {
+    let status = result.unwrap_err();
+    assert_eq!(status.code(), Code::PermissionDenied, "{status}");
+    assert!(status.message().contains(why), "{status}");
+}
+
+#[tokio::test]
+async fn a_macvlan_network_cannot_be_used_or_removed() {
+    let bench = Bench::new();
+    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let mut lan = network("n1", "lan", "192.0.2.0/24");
+    lan.spec.as_mut().unwrap().driver = "macvlan".to_owned();
+    bench.write([create(lan)]);
+    let r#ref = "lan".to_owned();
+    denied(
+        dan.remove_network(RemoveNetworkRequest { r#ref }).await,
+        "macvlan",
+    );
+    let mut web = spec("", "web", &[]);
+    web.task.as_mut().unwrap().networks = vec![NetworkAttachmentConfig {
+        target: "lan".to_owned(),
+        ..NetworkAttachmentConfig::default()
+    }];
+    denied(make(&dan, web.clone()).await, "macvlan");
+    make(&root, web).await.unwrap();
+    denied(change(&dan, "web", new_image).await, "macvlan");
+    change(&dan, "web", |spec| spec.replicate(3, None))
+        .await
+        .unwrap();
+    let detach = |spec: &mut ServiceSpec| spec.task.as_mut().unwrap().networks.clear();
+    change(&root, "web", detach).await.unwrap();
+    denied(roll_back(&dan, "web").await, "macvlan");
+}
+
+#[tokio::test]
+async fn a_log_address_comes_from_an_admin_and_may_stay() {
+    let bench = Bench::new();
+    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let log = |name: &str, options: &[(&str, &str)]| {
+        let options = options.iter();
+        let driver = LogDriver {
+            name: name.to_owned(),
+            options: options
+                .map(|(key, value)| (key.to_string(), value.to_string()))
+                .collect(),
+        };
+        move |spec: &mut ServiceSpec| spec.task.as_mut().unwrap().log_driver = Some(driver)
+    };
+    let remote = [("syslog-address", "tcp://logs.example")];
+    make(&dan, spec("", "web", &[])).await.unwrap();
+    change(&dan, "web", log("syslog", &[])).await.unwrap();
+    denied(
+        change(&dan, "web", log("syslog", &remote)).await,
+        "log driver",
+    );
+    change(&root, "web", log("syslog", &remote)).await.unwrap();
+    change(&dan, "web", new_image).await.unwrap();
+    denied(change(&dan, "web", log("otlp", &[])).await, "log driver");
+}
+
+#[tokio::test]
+async fn a_file_cannot_trigger_the_rollback_to_a_privileged_version() {
+    let bench = Bench::new();
+    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    create_program(&root).await;
+    let mut web = spec("", "web", &["/etc"]);
+    web.update = Some(UpdateConfig {
+        failure_action: FailureAction::Rollback.into(),
+        ..UpdateConfig::default()
+    });
+    make(&root, web).await.unwrap();
+    let tame = |spec: &mut ServiceSpec| {
+        container(spec).mounts.clear();
+        use_program(spec);
+    };
+    change(&root, "web", tame).await.unwrap();
+    denied(update_program(&dan).await, "a rollback would restore");
+    // After one more version, a rollback restores nothing privileged.
+    change(&dan, "web", new_image).await.unwrap();
+    update_program(&dan).await.unwrap();
+}
+
+#[tokio::test]
+async fn restricted_volumes_are_refused_however_they_are_spelt() {
+    let bench = Bench::new();
+    let (root, dan, shop) = (
+        admin(&bench),
+        deployer(&bench, ""),
+        deployer(&bench, "shop"),
+    );
+    bench.write([create(node("n1", "192.0.2.1"))]);
+    let ownership = |access: VolumeAccess| VolumeOwnership {
+        access: access.into(),
+        owners: vec![VolumeOwner {
+            service_id: String::new(),
+            labels: of_stack("shop"),
+        }],
+    };
+    let report = UsageReport {
+        node_id: "n1".to_owned(),
+        restricted_volumes: BTreeMap::from([
+            ("host12".to_owned(), ownership(VolumeAccess::Admins)),
+            ("nfs".to_owned(), ownership(VolumeAccess::Assigned)),
+        ]),
+        ..UsageReport::default()
+    };
+    bench.control.take_usage(report).await.unwrap();
+    for source in [
+        "host12",
+        "{{\"host\"}}12",
+        "{{.Service.Name}}{{.Task.Slot}}",
+    ] {
+        denied(
+            make(&dan, spec("", "host", &[source])).await,
+            "reserved for admins",
+        );
+    }
+    make(&shop, spec("shop", "web", &["nfs"])).await.unwrap();
+    let blog = deployer(&bench, "blog");
+    denied(
+        make(&blog, spec("blog", "x", &["nfs"])).await,
+        "another owner",
+    );
+    make(&root, spec("", "agent", &["/etc", "state{{.Task.Slot}}"]))
+        .await
+        .unwrap();
+    denied(
+        make(&dan, spec("", "x", &["state1"])).await,
+        "privileged service",
+    );
+}
+
+#[tokio::test]
+async fn a_claim_outlives_an_admins_restart_and_rollback() {
+    let bench = Bench::new();
+    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    make(&shop, spec("shop", "web", &["shop_data"]))
+        .await
+        .unwrap();
+    let claimed = [("shop_data".to_owned(), false)];
+    change(&root, "web", new_image).await.unwrap();
+    change(&shop, "web", new_image).await.unwrap();
+    assert_eq!(claims(&root, "web"), claimed);
+    change(&root, "web", |spec| container(spec).mounts.clear())
+        .await
+        .unwrap();
+    assert_eq!(claims(&root, "web"), []);
+    roll_back(&root, "web").await.unwrap();
+    assert_eq!(claims(&root, "web"), claimed);
+    // An admin who adds the mount grants it.
+    change(&root, "web", |spec| container(spec).mounts.clear())
+        .await
+        .unwrap();
+    change(&root, "web", |own| {
+        *own = spec("shop", "web", &["shop_data"])
+    })
+    .await
+    .unwrap();
+    assert_eq!(claims(&root, "web"), []);
+}
+
+#[tokio::test]
+async fn a_team_keeps_the_volumes_that_its_services_had() {
+    let bench = Bench::new();
+    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    // Without claims, as before feature level 8.
+    make(&root, spec("shop", "db", &["pgdata"])).await.unwrap();
+    change(&shop, "db", |spec| spec.replicate(2, None))
+        .await
+        .unwrap();
+    assert_eq!(claims(&root, "db"), []);
+    let inherited = [("pgdata".to_owned(), true)];
+    change(&shop, "db", new_image).await.unwrap();
+    assert_eq!(claims(&root, "db"), inherited);
+    change(&shop, "db", |spec| container(spec).mounts.clear())
+        .await
+        .unwrap();
+    roll_back(&shop, "db").await.unwrap();
+    assert_eq!(claims(&root, "db"), inherited);
+    make(&shop, spec("shop", "dump", &["pgdata"]))
+        .await
+        .unwrap();
+    assert_eq!(claims(&root, "dump"), inherited);
+    // Not after an admin has taken it away.
+    for name in ["db", "dump"] {
+        change(&root, name, |spec| container(spec).mounts.clear())
+            .await
+            .unwrap();
+    }
+    denied(roll_back(&shop, "db").await, "must begin with shop_");
+}
+
+#[tokio::test]
+async fn a_new_file_claims_the_volumes_of_a_job() {
+    let bench = Bench::new();
+    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    create_program(&root).await;
+    let mut job = spec("", "job", &["data"]);
+    use_program(&mut job);
+    job.mode = Some(ServiceMode {
+        mode: Some(service_mode::Mode::ReplicatedJob(ReplicatedJob::default())),
+    });
+    make(&root, job).await.unwrap();
+    update_program(&dan).await.unwrap();
+    assert_eq!(claims(&root, "job"), [("data".to_owned(), true)]);
+    assert_eq!(stored(&root, "job").runs.len(), 1);
+}
+
+#[tokio::test]
+async fn nothing_new_is_written_while_a_manager_has_level_7() {
+    let bench = Bench::new();
+    let mut old = node("n1", "192.0.2.1");
+    old.set_role(NodeRole::Manager);
+    old.description = Some(NodeDescription {
+        feature_level: 7,
+        ..NodeDescription::default()
+    });
+    bench.write([create(old)]);
+    let shop = deployer(&bench, "shop");
+    make(&shop, spec("shop", "web", &["shop_data"]))
+        .await
+        .unwrap();
+    assert_eq!(claims(&shop, "web"), []);
+    let report = UsageReport {
+        node_id: "n1".to_owned(),
+        restricted_volumes: [("nfs".to_owned(), VolumeOwnership::default())].into(),
+        ..UsageReport::default()
+    };
+    bench.control.take_usage(report).await.unwrap();
+    let state = bench.consensus.store().state();
+    assert!(state.node("n1").unwrap().restricted_volumes.is_empty());
+}
+
+#[tokio::test]
+async fn a_team_cannot_take_the_names_of_another_stack() {
+    let bench = Bench::new();
+    let (shop, eu) = (deployer(&bench, "shop"), deployer(&bench, "shop_eu"));
+    denied(
+        make(&shop, spec("shop", "blog_web", &[])).await,
+        "must begin with shop_",
+    );
+    make(&eu, spec("shop_eu", "shop_eu_db", &["{{.Service.Name}}"]))
+        .await
+        .unwrap();
+    denied(
+        make(&shop, spec("shop", "shop_eu_web", &[])).await,
+        "another team",
+    );
+    denied(
+        make(&shop, spec("shop", "web", &["shop_eu_db"])).await,
+        "another team",
+    );
+    for name in ["web", "shop_my_web", ""] {
+        make(&shop, spec("shop", name, &["shop_my_data"]))
+            .await
+            .unwrap();
+    }
+    // A label that a template reads is part of the name.
+    let mut labelled = spec("shop", "api", &["shop_{{.Service.Labels.v}}db"]);
+    make(&shop, labelled.clone()).await.unwrap();
+    let labels = &mut labelled.annotations.as_mut().unwrap().labels;
+    labels.insert("v".to_owned(), "eu_".to_owned());
+    denied(
+        change(&shop, "api", |spec| *spec = labelled).await,
+        "another team",
+    );
+}

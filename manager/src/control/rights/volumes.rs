@@ -1,0 +1,132 @@
+//! Which volumes a deployer may name, as far as the managers know. Pure.
+//!
+//! These checks refuse a write before it stops a running task. What only a volume's node knows, it checks against the task's
+//! claim ([`super::claims`]).
+
+use std::cell::OnceCell;
+
+use swarm_proto::v1::{Rights, Service, VolumeClaim};
+use swarm_proto::volumes::assign_command;
+use swarm_store::State;
+
+use super::effects::{Effects, NamedVolume};
+use super::names::Names;
+
+/// The volumes of one deployer.
+pub(super) struct Volumes<'a> {
+    state: &'a State,
+    rights: &'a Rights,
+    names: Names<'a>,
+    /// All services that mount a named volume.
+    users: OnceCell<Vec<(&'a Service, Effects<'a>)>>,
+}
+
+impl<'a> Volumes<'a> {
+    pub(super) fn new(state: &'a State, rights: &'a Rights) -> Self {
+        Self {
+            state,
+            rights,
+            names: Names::new(state, rights),
+            users: OnceCell::new(),
+        }
+    }
+
+    /// Checks a volume of the service `old`, or of a new one. `kept`: its present spec mounts it.
+    pub(super) fn check(
+        &self,
+        old: Option<&Service>,
+        volume: &NamedVolume<'_>,
+        kept: bool,
+    ) -> Result<(), String> {
+        let limits = &self.rights.labels;
+        let service_id = old.map(|old| old.id.as_str());
+        let has_task_on = |node_id: &str| {
+            let mut tasks = service_id
+                .iter()
+                .flat_map(|id| self.state.tasks_of_service(id));
+            tasks.any(|task| task.node_id == node_id)
+        };
+        let mut is_assigned = false;
+        for node in self.state.nodes() {
+            let restricted = node.restricted_volumes.iter();
+            for (name, ownership) in restricted.filter(|(name, _)| volume.matches(name)) {
+                // A volume of the same name on a node that the service does not use takes nothing from it.
+                if kept && !has_task_on(&node.id) {
+                    continue;
+                }
+                ownership.check(limits).map_err(|why| {
+                    format!(
+                        "volume {name} on node {} {why}: an admin can run {} there",
+                        node.hostname(),
+                        assign_command(name, limits)
+                    )
+                })?;
+                is_assigned = true;
+            }
+        }
+        if kept || is_assigned {
+            return Ok(());
+        }
+        let is_same =
+            |other: &NamedVolume<'_>| volume.matches(&other.name) || other.matches(&volume.name);
+        let mut privileged = self.users().filter(|(_, has)| has.privilege.is_some());
+        if privileged.any(|(_, has)| has.volumes.iter().any(is_same)) {
+            return Err(format!(
+                "volume {} is mounted by a privileged service: an admin can run {} on its node",
+                volume.name,
+                assign_command(&volume.name, limits)
+            ));
+        }
+        match self.is_inherited(old, volume) {
+            true => Ok(()),
+            false => self.names.check_volume(&volume.name),
+        }
+    }
+
+    /// Whether the deployer's services have this volume from an admin, or from before feature level 8.
+    pub(super) fn is_inherited(&self, old: Option<&Service>, volume: &NamedVolume<'_>) -> bool {
+        let gives = |service: &Service, has: &Effects<'_>| {
+            has.volumes.iter().any(|other| {
+                other.name == volume.name
+                    && claim_of(service, other.source).is_none_or(|claim| claim.inherited)
+            })
+        };
+        let is_own = |service: &Service| {
+            let mut annotations = service.spec.iter().flat_map(|spec| &spec.annotations);
+            annotations.any(|named| self.rights.cover(&named.labels))
+        };
+        // An admin may have taken it out of the spec on purpose, so there it also needs a name of the deployer's.
+        let in_history = |old: &Service| {
+            let has_claim = claim_of(old, volume.source).is_some();
+            (has_claim || self.names.check_volume(&volume.name).is_ok())
+                && old.history.iter().any(|earlier| {
+                    gives(
+                        old,
+                        &Effects::of(self.state, &old.id, earlier.spec.as_ref()),
+                    )
+                })
+        };
+        let mut users = self.users();
+        users.any(|(service, has)| is_own(service) && gives(service, has))
+            || old.is_some_and(in_history)
+    }
+
+    fn users(&self) -> impl Iterator<Item = &(&'a Service, Effects<'a>)> {
+        let state = self.state;
+        let find = || {
+            let services = state.services().map(|service| {
+                let has = Effects::of(state, &service.id, service.spec.as_ref());
+                (&**service, has)
+            });
+            services
+                .filter(|(_, has)| !has.volumes.is_empty())
+                .collect()
+        };
+        self.users.get_or_init(find).iter()
+    }
+}
+
+fn claim_of<'a>(service: &'a Service, source: &str) -> Option<&'a VolumeClaim> {
+    let mut claims = service.volume_claims.iter();
+    claims.find(|claim| claim.source == source)
+}

@@ -1,0 +1,17 @@
+//! The restricted volumes that nodes report.
+
+use std::sync::Arc;
+
+use swarm_proto::v1::UsageReport;
+
+use super::Draft;
+
+impl Draft {
+    /// Replaces the node's list. Like its usage, that makes no new version of the node and no event.
+    pub(crate) fn note_restricted_volumes(&mut self, report: &UsageReport) {
+        if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
+            let known = &mut Arc::make_mut(node).restricted_volumes;
+            known.clone_from(&report.restricted_volumes);
+        }
+    }
+}

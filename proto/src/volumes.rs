@@ -1,0 +1,284 @@
+//! Volume ownership: who owns a volume, and which deployers may mount it. Pure.
+//!
+//! A node records the owners with each volume. Managers attach a [`VolumeClaim`] to each volume that a deployer's service
+//! mounts, and the task's node checks the claim against the volume.
+
+use std::collections::BTreeMap;
+
+use crate::privileges;
+use crate::rights::covers;
+use crate::v1::{
+    MountType, Service, ServiceSpec, Task, Volume, VolumeAccess, VolumeClaim, VolumeOwner,
+    VolumeOwnership,
+};
+
+/// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in the task's status, where
+/// managers of every feature level store it.
+pub const UNMOUNTED_VOLUME: &str = "unmounted-volume";
+
+/// Returns the sources of the spec's named volumes, with their templates.
+pub fn sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let containers = spec.task.iter().flat_map(|task| &task.container);
+    containers
+        .flat_map(|container| &container.mounts)
+        .filter(|mount| mount.r#type() == MountType::Volume && !mount.source.is_empty())
+        .map(|mount| mount.source.as_str())
+}
+
+/// Returns the command with which an admin gives a volume to deployers with these limits.
+#[must_use]
+pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String {
+    let labels: Vec<String> = (limits.iter())
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    match labels.is_empty() {
+        true => format!("`swarm volume assign --deployers {volume}`"),
+        false => format!(
+            "`swarm volume assign --owner {} {volume}`",
+            labels.join(",")
+        ),
+    }
+}
+
+impl Service {
+    /// Returns the claims that a task of the present spec carries.
+    #[must_use]
+    pub fn task_claims(&self) -> Vec<VolumeClaim> {
+        let is_mounted = |claim: &&VolumeClaim| {
+            let mut mounted = self.spec.iter().flat_map(sources);
+            mounted.any(|source| source == claim.source)
+        };
+        self.volume_claims
+            .iter()
+            .filter(is_mounted)
+            .cloned()
+            .collect()
+    }
+}
+
+impl VolumeOwnership {
+    /// Whether an owner is within these limits.
+    #[must_use]
+    pub fn has_owner_within(&self, limits: &BTreeMap<String, String>) -> bool {
+        let mut owners = self.owners.iter();
+        owners.any(|owner| covers(limits, &owner.labels))
+    }
+
+    /// Checks a deployer against a [`Volume::restriction`].
+    ///
+    /// # Errors
+    /// Why the deployer may not mount the volume, to follow its name.
+    pub fn check(&self, limits: &BTreeMap<String, String>) -> Result<(), &'static str> {
+        match self.access() {
+            VolumeAccess::Assigned if self.has_owner_within(limits) => Ok(()),
+            VolumeAccess::Assigned => Err("is assigned to another owner"),
+            _ => Err(
+                "is reserved for admins (as are volumes with options and those of privileged services)",
+            ),
+        }
+    }
+}
+
+impl Volume {
+    /// Returns who may mount it, if it is reserved for admins or was assigned by one.
+    #[must_use]
+    pub fn restriction(&self) -> Option<VolumeOwnership> {
+        match &self.ownership {
+            Some(ownership) if ownership.access() != VolumeAccess::Owners => {
+                Some(ownership.clone())
+            }
+            _ => (!self.options.is_empty()).then(for_admins),
+        }
+    }
+
+    /// Checks the claim of a task of this service. `standalone`: a standalone container mounts the volume.
+    ///
+    /// # Errors
+    /// Why the task may not mount the volume, to follow its name.
+    pub fn check_claim(
+        &self,
+        claim: &VolumeClaim,
+        service_id: &str,
+        standalone: bool,
+    ) -> Result<(), &'static str> {
+        if let Some(restriction) = self.restriction() {
+            return restriction.check(&claim.limits);
+        }
+        let labelled = covers(&claim.limits, &self.labels);
+        match &self.ownership {
+            _ if claim.inherited => Ok(()),
+            _ if self.anonymous => Err("is the anonymous volume of another container"),
+            None if standalone => Err("is mounted by a standalone container"),
+            None if labelled => Ok(()),
+            None => Err("has no owner"),
+            Some(ownership) => {
+                let is_own = (ownership.owners.iter()).any(|owner| owner.service_id == service_id);
+                match is_own || labelled || ownership.has_owner_within(&claim.limits) {
+                    true => Ok(()),
+                    false => Err("belongs to another owner"),
+                }
+            }
+        }
+    }
+
+    /// Returns its ownership once these tasks mount it.
+    ///
+    /// The first services to mount a volume own it. It is reserved for admins if they are all privileged, or when an owner
+    /// becomes privileged. Another privileged service, such as a backup job, takes nothing from the owners.
+    #[must_use]
+    pub fn ownership_with(&self, tasks: &[&Task]) -> Option<VolumeOwnership> {
+        let (privileged, plain): (Vec<&Task>, Vec<&Task>) = (tasks.iter()).partition(|task| {
+            task.spec
+                .as_deref()
+                .and_then(privileges::over_node)
+                .is_some()
+        });
+        let Some(known) = &self.ownership else {
+            if plain.is_empty() {
+                return (!privileged.is_empty()).then(for_admins);
+            }
+            let by_service: BTreeMap<&str, &Task> = (plain.into_iter())
+                .map(|task| (task.service_id.as_str(), task))
+                .collect();
+            return Some(VolumeOwnership {
+                access: VolumeAccess::Owners.into(),
+                owners: by_service.into_values().map(owner).collect(),
+            });
+        };
+        let is_owner =
+            |task: &Task| (known.owners.iter()).any(|owner| owner.service_id == task.service_id);
+        match known.access() == VolumeAccess::Owners && privileged.into_iter().any(is_owner) {
+            true => Some(for_admins()),
+            false => Some(known.clone()),
+        }
+    }
+}
+
+fn for_admins() -> VolumeOwnership {
+    VolumeOwnership {
+        access: VolumeAccess::Admins.into(),
+        owners: Vec::new(),
+    }
+}
+
+fn owner(task: &Task) -> VolumeOwner {
+    let service = task.service_annotations.as_deref();
+    VolumeOwner {
+        service_id: task.service_id.clone(),
+        labels: service.map_or_else(BTreeMap::new, |service| service.labels.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::{Annotations, ContainerSpec, TaskSpec};
+
+    fn team(name: &str) -> BTreeMap<String, String> {
+        let label = (!name.is_empty()).then(|| ("team".to_owned(), name.to_owned()));
+        label.into_iter().collect()
+    }
+
+    fn task(service: &str, of: &str, capabilities: &[&str]) -> Task {
+        let container = Some(ContainerSpec {
+            capability_add: capabilities.iter().map(|name| (*name).to_owned()).collect(),
+            ..ContainerSpec::default()
+        });
+        let spec = TaskSpec {
+            container,
+            ..TaskSpec::default()
+        };
+        let annotations = Annotations {
+            name: service.to_owned(),
+            labels: team(of),
+        };
+        Task {
+            service_id: service.to_owned(),
+            spec: Some(spec.into()),
+            service_annotations: Some(annotations.into()),
+            ..Task::default()
+        }
+    }
+
+    fn mounted(mut volume: Volume, tasks: &[&Task]) -> Volume {
+        volume.ownership = volume.ownership_with(tasks);
+        volume
+    }
+
+    /// Who may mount it: an unlimited deployer, shop, shop with an inherited claim, and blog.
+    fn permitted(volume: &Volume) -> [bool; 4] {
+        [
+            ("", false),
+            ("shop", false),
+            ("shop", true),
+            ("blog", false),
+        ]
+        .map(|(of, inherited)| {
+            let claim = VolumeClaim {
+                source: String::new(),
+                limits: team(of),
+                inherited,
+            };
+            volume.check_claim(&claim, "new", false).is_ok()
+        })
+    }
+
+    #[test]
+    fn the_first_services_to_mount_a_volume_own_it() {
+        let (shop, blog) = (task("db", "shop", &[]), task("web", "blog", &[]));
+        assert_eq!(permitted(&Volume::default()), [true, false, true, false]);
+        let volume = mounted(Volume::default(), &[&shop]);
+        assert_eq!(permitted(&volume), [true, true, true, false]);
+        assert_eq!(mounted(volume.clone(), &[&blog]), volume);
+        let shared = mounted(Volume::default(), &[&shop, &blog]);
+        assert_eq!(permitted(&shared), [true; 4]);
+        let labelled = Volume {
+            labels: team("blog"),
+            ..Volume::default()
+        };
+        assert_eq!(permitted(&labelled), [true, false, true, true]);
+    }
+
+    #[test]
+    fn a_privileged_service_reserves_its_own_volumes_only() {
+        let (db, backup) = (task("db", "shop", &[]), task("backup", "", &["SYS_ADMIN"]));
+        assert_eq!(
+            permitted(&mounted(Volume::default(), &[&backup])),
+            [false; 4]
+        );
+        let volume = mounted(mounted(Volume::default(), &[&backup, &db]), &[&backup]);
+        assert_eq!(permitted(&volume), [true, true, true, false]);
+        let promoted = mounted(volume, &[&task("db", "shop", &["SYS_ADMIN"])]);
+        assert_eq!(permitted(&promoted), [false; 4]);
+    }
+
+    #[test]
+    fn only_an_assignment_opens_a_volume_with_options() {
+        let volume = Volume {
+            options: [("device".to_owned(), "/etc".to_owned())].into(),
+            labels: team("shop"),
+            ..Volume::default()
+        };
+        let mut volume = mounted(volume, &[&task("db", "shop", &[])]);
+        assert_eq!(permitted(&volume), [false; 4]);
+        volume.ownership = Some(VolumeOwnership {
+            access: VolumeAccess::Assigned.into(),
+            owners: vec![VolumeOwner {
+                service_id: String::new(),
+                labels: team("blog"),
+            }],
+        });
+        assert_eq!(permitted(&volume), [true, false, false, true]);
+    }
+
+    #[test]
+    fn volumes_of_standalone_containers_and_anonymous_ones_cannot_be_named() {
+        let claim = VolumeClaim::default();
+        assert!(Volume::default().check_claim(&claim, "new", true).is_err());
+        let anonymous = Volume {
+            anonymous: true,
+            ..Volume::default()
+        };
+        assert!(anonymous.check_claim(&claim, "new", false).is_err());
+    }
+}
