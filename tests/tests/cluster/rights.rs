@@ -1,1 +1,260 @@
 //! Roles and limits, judged by what a spec really gets.
+
+use anyhow::{Result, ensure};
+use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::lab::wait_until;
+
+const STACK: &str = "com.docker.stack.namespace";
+
+/// A shell on a host, whose `swarm` and `docker` are one user's.
+struct User<'a> {
+    cluster: &'a Cluster,
+    host: &'static str,
+    env: String,
+}
+
+impl<'a> User<'a> {
+    fn root(cluster: &'a Cluster, host: &'static str) -> Self {
+        let env = "DOCKER_HOST=unix:///run/swarm/docker.sock".to_owned();
+        Self { cluster, host, env }
+    }
+
+    /// Creates a certificate on h1, and uses it at the `docker-listen` of `at`.
+    fn new(cluster: &'a Cluster, at: &str, name: &str, flags: &str) -> Result<Self> {
+        let dir = format!("/etc/swarm/{name}");
+        Self::root(cluster, "h1").soon("swarm node ls")?;
+        Self::root(cluster, "h1").run(&format!("swarm cert create --out {dir} {flags} {name}"))?;
+        let url = format!("tcp://{}:2376", cluster.addr(at)?);
+        let env = format!(
+            "DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH={dir} DOCKER_HOST={url} SWARM_HOST={url}"
+        );
+        let user = Self {
+            cluster,
+            host: "h1",
+            env,
+        };
+        user.soon("docker version")?;
+        Ok(user)
+    }
+
+    fn run(&self, script: &str) -> Result<String> {
+        let script = format!("set -e; export {}\n{script}", self.env);
+        Ok(self.cluster.host_sh(self.host, &script)?.trim().to_owned())
+    }
+
+    fn soon(&self, script: &str) -> Result<String> {
+        wait_until(PATIENCE, script, || self.run(script).map(Some))
+    }
+
+    fn refused(&self, script: &str, why: &str) -> Result<()> {
+        let said = self.run(&format!("! ({script}) 2>&1"))?;
+        ensure!(said.contains(why), "{script}: {said}");
+        Ok(())
+    }
+
+    /// Creates a service that prints the file `row` of a volume.
+    fn mount(&self, name: &str, flags: &str, source: &str) -> Result<String> {
+        self.run(&format!(
+            "swarm service create -d --name {name} {flags} --init --restart-delay 1s \
+             --mount 'source={source},target=/v' busybox sh -c 'cat /v/row; sleep 1000' 2>&1"
+        ))
+    }
+
+    /// The managers refuse the mount, or the node rejects the task.
+    fn cannot_mount(&self, name: &str, flags: &str, source: &str, why: &str) -> Result<()> {
+        let said = match self.mount(name, flags, source) {
+            Err(error) => format!("{error:#}"),
+            Ok(_) => self.soon(&format!(
+                "swarm service ps --no-trunc {name} | grep -E 'Rejected|Running +Running'"
+            ))?,
+        };
+        ensure!(
+            said.contains("permission denied") && said.contains(why),
+            "{source}: {said}"
+        );
+        Ok(())
+    }
+
+    fn reads(&self, service: &str, row: &str) -> Result<()> {
+        self.soon(&format!("swarm service logs {service} | grep {row}"))
+            .map(drop)
+    }
+}
+
+fn listen(cluster: &mut Cluster, host: &str) -> Result<()> {
+    cluster.stop(host)?;
+    let setting = "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml";
+    cluster.host_sh(host, setting)?;
+    cluster.start(host)
+}
+
+/// Returns the command for a service that writes `row` into a volume once, and prints it at each start.
+fn writer(name: &str, source: &str) -> String {
+    format!(
+        "swarm service create -d --name {name} --init --mount 'source={source},target=/v' \
+         busybox sh -c '[ -e /v/row ] || echo first-$(hostname) >/v/row; cat /v/row; sleep 1000'"
+    )
+}
+
+#[test]
+fn a_deployer_gets_no_volume_of_an_admin_or_another_team_by_naming_it() -> Result<()> {
+    let mut cluster = Cluster::up(1, 1)?;
+    listen(&mut cluster, "h1")?;
+    let root = User::root(&cluster, "h1");
+    let dan = User::new(&cluster, "h1", "dan", "--role deploy")?;
+    let shop = User::new(
+        &cluster,
+        "h1",
+        "shop",
+        &format!("--role deploy --limit {STACK}=shop"),
+    )?;
+    let own = format!("--label {STACK}=shop");
+    root.run(
+        "mkdir /etc/swarm/dir; echo of-the-host >/etc/swarm/dir/row
+        swarm volume create -o type=none -o o=bind -o device=/etc/swarm/dir hostdir",
+    )?;
+    root.run(&writer("agent --cap-add SYS_ADMIN", "state"))?;
+    root.run(&writer(
+        &format!("shop_eu_db --label {STACK}=shop_eu"),
+        "shop_eu_db",
+    ))?;
+    root.reads("agent", "first")?;
+    root.reads("shop_eu_db", "first")?;
+    dan.cannot_mount("a", "", "hostdir", "reserved for admins")?;
+    // Only the node can tell what this template names.
+    root.run("swarm volume create -o type=none -o o=bind -o device=/etc/swarm/dir h1")?;
+    dan.cannot_mount(
+        "b",
+        "",
+        "{{.Node.Hostname}}",
+        "swarm volume assign --deployers h1",
+    )?;
+    root.run("swarm service update -d --force b")?;
+    shop.cannot_mount("c", &own, "shop_eu_db", "another team")?;
+    // The volumes outlive their services, and so do their owners.
+    root.run("swarm service rm agent shop_eu_db")?;
+    dan.cannot_mount("d", "", "state", "reserved for admins")?;
+    shop.cannot_mount("e", &own, "shop_eu_db", "belongs to another owner")?;
+    ensure!(!root.run("swarm service logs b")?.contains("of-the-host"));
+
+    let assign = format!("swarm volume assign --owner {STACK}=shop");
+    shop.refused(&format!("{assign} hostdir"), "permission denied")?;
+    root.refused(&format!("{assign} absent"), "no such volume")?;
+    root.refused("swarm volume assign --owner shop hostdir", "invalid owner")?;
+    root.run(&format!("{assign} hostdir shop_eu_db"))?;
+    root.run("swarm volume owners | grep 'hostdir  *assigned.*=shop'; swarm volume owners | grep 'state  *admins'")?;
+    shop.reads("e", "first")?;
+    wait_until(PATIENCE, "the assignment", || {
+        shop.mount("f", &own, "hostdir").map(Some)
+    })?;
+    shop.reads("f", "of-the-host")?;
+
+    // A team's own volume passes from one of its services to the next.
+    shop.run(&writer(&format!("db {own}"), "shop_data-{{.Task.Slot}}"))?;
+    shop.reads("db", "first")?;
+    shop.run("swarm service rm db")?;
+    shop.mount("g", &own, "shop_data-1")?;
+    shop.reads("g", "first")
+}
+
+#[test]
+fn a_volume_without_a_recorded_owner_goes_to_the_service_that_mounts_it() -> Result<()> {
+    let mut cluster = Cluster::up(1, 1)?;
+    let record = "/var/lib/swarm/containers/volumes/shop_old";
+    let root = User::root(&cluster, "h1");
+    root.run(&format!(
+        "swarm volume create shop_old; swarm volume create shop_left; cp {record} /etc/swarm/record"
+    ))?;
+    root.run(&writer("db --label team=shop", "shop_old"))?;
+    let row = root.soon("swarm service logs --raw db | grep first")?;
+    // The record as feature level 7 leaves it.
+    root.run(&format!("cp /etc/swarm/record {record}"))?;
+    listen(&mut cluster, "h1")?;
+    let shop = User::new(&cluster, "h1", "shop", "--role deploy --limit team=shop")?;
+    shop.cannot_mount("left", "--label team=shop", "shop_left", "has no owner")?;
+    shop.run("swarm service rm db")?;
+    shop.mount("heir", "--label team=shop", "shop_old")?;
+    shop.reads("heir", &row)
+}
+
+#[test]
+fn networks_log_addresses_and_rollbacks_give_a_deployer_nothing_of_an_admins() -> Result<()> {
+    let mut cluster = Cluster::up(1, 1)?;
+    listen(&mut cluster, "h1")?;
+    let root = User::root(&cluster, "h1");
+    let dan = User::new(&cluster, "h1", "dan", "--role deploy")?;
+    root.run("swarm network create -d macvlan --scope swarm --subnet 192.0.2.0/24 -o parent=eth0 lan
+        echo 'sleep 1000' | swarm config create program -
+        swarm service create -d --name tamed --replicas 0 --update-failure-action rollback --mount type=bind,source=/tmp,target=/t busybox true
+        swarm service update -d --mount-rm /t --config-add program tamed
+        printf 'version: \"3\"\\nservices: {web: {image: nginx, networks: [lan]}}\\nnetworks: {lan: {external: true}}' >/etc/swarm/c.yml")?;
+    let mut accepted = Vec::new();
+    for line in [
+        "swarm service create -d --replicas 0 --network lan nginx",
+        "docker service create -d --replicas 0 --network lan nginx",
+        "swarm stack deploy --dry-run -c /etc/swarm/c.yml web",
+        "swarm network rm lan",
+        "swarm service create -d --replicas 0 --log-driver otlp --log-opt otlp-endpoint=http://collector.invalid nginx",
+        "docker service create -d --replicas 0 --log-driver syslog --log-opt syslog-address=tcp://logs.invalid:514 nginx",
+        "echo 'exit 1' | swarm config update program -",
+        "swarm service rollback -d --to 1 tamed",
+    ] {
+        accepted.extend(dan.refused(line, "permission denied").err());
+    }
+    ensure!(accepted.is_empty(), "{accepted:#?}");
+
+    // Not even an admin's rollback restores what the cluster has stopped allowing.
+    root.run("swarm cluster update --allow privileged
+        swarm service create -d --name probe --init --privileged --restart-condition none --update-failure-action rollback busybox sleep 1000
+        swarm cluster update --disallow privileged")?;
+    cluster.wait_running("h1", "probe", 1)?;
+    root.run("swarm service update -d --privileged=false --args false probe")?;
+    root.soon("swarm service inspect probe | grep 'cannot be rolled back.*privileged'")?;
+    root.refused("swarm service rollback -d probe", "does not allow")
+}
+
+#[test]
+fn a_worker_shows_a_team_only_its_own_networks() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    listen(&mut cluster, "h2")?;
+    let rita = User::new(&cluster, "h2", "rita", "--role read --limit team=shop")?;
+    User::root(&cluster, "h1").run("swarm network create -d overlay --label team=shop ours; swarm network create -d overlay theirs
+        swarm service create -d --name web --constraint node.hostname==h2 --network ours --network theirs nginx")?;
+    cluster.wait_running("h1", "web", 1)?;
+    for program in ["swarm", "docker"] {
+        let seen = rita.run(&format!("{program} network ls"))?;
+        ensure!(seen.contains("ours") && !seen.contains("theirs"), "{seen}");
+        let said = rita.run(&format!("! {program} network inspect theirs 2>&1"))?;
+        ensure!(!said.contains("Subnet"), "{said}");
+    }
+    Ok(())
+}
+
+#[test]
+fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
+    let mut cluster = Cluster::up(2, 1)?;
+    User::root(&cluster, "h1").run(
+        "swarm node update --availability pause h2
+        swarm service create -d --name cache --replicas 2 redis
+        swarm service create -d --name scratch --replicas 2 --mount type=tmpfs,target=/data redis",
+    )?;
+    cluster.wait_running("h1", "cache", 2)?;
+    cluster.wait_running("h1", "scratch", 2)?;
+    User::root(&cluster, "h1").run("swarm node update --availability active h2")?;
+    let check = |cluster: &Cluster| -> Result<()> {
+        let plan = User::root(cluster, "h1")
+            .soon("swarm rebalance --dry-run | grep -B9 -A9 'scratch\\.'")?;
+        ensure!(!plan.contains("cache."), "{plan}");
+        ensure!(
+            plan.contains("Skipping cache: its image has the VOLUME /data"),
+            "{plan}"
+        );
+        Ok(())
+    };
+    check(&cluster)?;
+    // An agent that starts reports it again for the tasks that it finds.
+    cluster.stop("h1")?;
+    cluster.start("h1")?;
+    cluster.wait_ready(PATIENCE)?;
+    check(&cluster)
+}
