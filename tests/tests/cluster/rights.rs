@@ -56,7 +56,7 @@ impl<'a> User<'a> {
     fn mount(&self, name: &str, flags: &str, source: &str) -> Result<String> {
         self.run(&format!(
             "swarm service create -d --name {name} {flags} --init --restart-delay 1s \
-             --mount 'source={source},target=/v' busybox sh -c 'cat /v/row; sleep 1000' 2>&1"
+             --mount 'source={source},target=/v' busybox sh -c 'cat /v/row; sleep 1000'"
         ))
     }
 
