@@ -197,6 +197,10 @@ fn has_ownership(object: &object::Object) -> bool {
         object::Object::Node(node) => !node.restricted_volumes.is_empty(),
         object::Object::Service(service) => !service.volume_claims.is_empty(),
         object::Object::Task(task) => !task.volume_claims.is_empty(),
+        object::Object::StackRevision(revision) => {
+            let mut changes = revision.changes.iter();
+            changes.any(|change| !change.volume_claims.is_empty())
+        }
         _ => false,
     }
 }

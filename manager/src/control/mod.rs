@@ -190,15 +190,15 @@ impl Control {
         person.try_for_each(|person| rights::check(state, person, actions))
     }
 
-    fn record_claims(&self, state: &State, actions: &mut Vec<StoreAction>) {
+    fn record_claims(&self, state: &State, actions: &mut Vec<StoreAction>, is_undo: bool) {
         if let Some(person) = &self.person {
-            rights::claims::record(state, person, actions);
+            rights::claims::record(state, person, actions, is_undo);
         }
     }
 
     /// Commits, and returns this replica's state once it has the write.
     async fn write(&self, mut actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
-        self.record_claims(&self.consensus.store().state(), &mut actions);
+        self.record_claims(&self.consensus.store().state(), &mut actions, false);
         self.commit(actions).await
     }
 

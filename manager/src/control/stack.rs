@@ -123,7 +123,7 @@ impl Control {
             let mut planned = plan(&state, now)?;
             // Also for a dry run, and before any part is staged.
             self.check_rights(&state, &planned.actions)?;
-            self.record_claims(&state, &mut planned.actions);
+            self.record_claims(&state, &mut planned.actions, undoes != 0);
             // Taking back what cannot be had back is a deployment, too: the one before is next.
             if dry_run || (planned.actions.is_empty() && undoes == 0) {
                 return Ok(planned.shown(&state, 0));
@@ -401,6 +401,42 @@ mod tests {
         });
         let versions: std::collections::BTreeSet<u64> = versions.collect();
         assert_eq!(versions.len(), 1, "all in one entry");
+    }
+
+    #[tokio::test]
+    async fn an_admins_undo_restores_a_deployers_volume_claims() {
+        use swarm_identity::Person;
+        use swarm_proto::v1::{Mount, MountType, PersonRole};
+        let mut bench = Bench::new();
+        let mut dan = Person::admin("dan");
+        dan.rights.set_role(PersonRole::Deploy);
+        let mut web = service_spec("shop_web");
+        let container = web.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.mounts = vec![Mount {
+            r#type: MountType::Volume.into(),
+            source: "theirs".to_owned(),
+            target: "/v".to_owned(),
+            ..Mount::default()
+        }];
+        bench.control.person = Some(Arc::new(dan));
+        deploy(&bench, vec![head(true), Part::Service(web)])
+            .await
+            .unwrap();
+        bench.control.person = Some(Arc::new(Person::admin("root")));
+        let without_mount = vec![head(true), Part::Service(service_spec("shop_web"))];
+        for parts in [without_mount, vec![head(true)]] {
+            deploy(&bench, parts).await.unwrap();
+            undo(&bench).await.unwrap();
+            let state = bench.consensus.store().state();
+            assert_eq!(
+                state
+                    .service_by_name("shop_web")
+                    .unwrap()
+                    .task_claims()
+                    .len(),
+                1
+            );
+        }
     }
 
     #[tokio::test]

@@ -20,7 +20,13 @@ use super::is_only_scaled;
 use super::volumes::Volumes;
 
 /// Sets the claims of the services that `actions` write, and adds updates for other services whose files a deployer changes.
-pub(in crate::control) fn record(state: &State, person: &Person, actions: &mut Vec<StoreAction>) {
+/// `is_undo`: the actions restore a stack's earlier specs.
+pub(in crate::control) fn record(
+    state: &State,
+    person: &Person,
+    actions: &mut Vec<StoreAction>,
+    is_undo: bool,
+) {
     let is_admin = person.has(Need::Admin);
     if !is_admin && state.feature_level() < OWNERSHIP {
         return;
@@ -43,7 +49,7 @@ pub(in crate::control) fn record(state: &State, person: &Person, actions: &mut V
                 let old = state.service(&new.id).map(|old| &**old);
                 let is_fed = fed.remove(new.id.as_str()).is_some();
                 if is_admin {
-                    by_admin(state, old, new);
+                    by_admin(state, old, new, is_undo);
                 } else if is_fed || !is_only_scaled(old, new) {
                     by_deployer(state, &volumes, &person.rights, old, new);
                 }
@@ -115,7 +121,7 @@ fn by_deployer(
         let claim = VolumeClaim {
             source: volume.source.to_owned(),
             limits: rights.labels.clone(),
-            inherited: !volume.follows_labels() && (kept || volumes.is_inherited(old, volume)),
+            inherited: volumes.claim_is_inherited(old, volume, kept),
         };
         claims.insert(claim.source.clone(), claim);
     }
@@ -123,7 +129,7 @@ fn by_deployer(
 }
 
 /// Drops the claims of volumes that the admin adds, and all of a privileged spec, which no deployer can change.
-fn by_admin(state: &State, old: Option<&Service>, new: &mut Service) {
+fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bool) {
     let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
         return;
     };
@@ -132,7 +138,7 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service) {
     };
     let is_privileged = Effects::of(state, &new.id, Some(spec)).privilege.is_some();
     let labels = spec.annotations.as_ref().map(|named| &named.labels);
-    let rolled_back = new.rolled_back;
+    let is_restored = new.rolled_back || is_undo;
     new.volume_claims.retain_mut(|claim| {
         let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
         let has = mounts(Some(spec), &claim.source);
@@ -144,7 +150,7 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service) {
                 value.clone_from(label);
             }
         }
-        !has || (!is_privileged && (had || rolled_back))
+        !has || (!is_privileged && (had || is_restored))
     });
 }
 

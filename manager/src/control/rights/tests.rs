@@ -407,3 +407,20 @@ async fn a_team_cannot_take_the_names_of_another_stack() {
         "another team",
     );
 }
+
+#[tokio::test]
+async fn a_new_volume_is_refused_while_the_service_runs_on_a_level_7_worker() {
+    let bench = Bench::new();
+    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    let mut old = node("n1", "192.0.2.1");
+    old.description.get_or_insert_default().feature_level = 7;
+    let db = make(&root, spec("shop", "db", &["shop_data"]))
+        .await
+        .unwrap();
+    let mut task = swarm_store::testing::task("t1", &db.id, &[]);
+    task.node_id = "n1".to_owned();
+    bench.write([create(old), create(task)]);
+    change(&shop, "db", new_image).await.unwrap();
+    let more = |own: &mut ServiceSpec| *own = spec("shop", "db", &["shop_data", "shop_logs"]);
+    denied(change(&shop, "db", more).await, "upgrade its swarmd");
+}

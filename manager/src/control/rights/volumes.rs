@@ -5,6 +5,7 @@
 
 use std::cell::OnceCell;
 
+use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::{Rights, Service, VolumeClaim};
 use swarm_proto::volumes::assign_command;
 use swarm_store::State;
@@ -64,6 +65,14 @@ impl<'a> Volumes<'a> {
                 is_assigned = true;
             }
         }
+        if let Some(node) = old.and_then(|old| self.older_node_of(old))
+            && !self.claim_is_inherited(old, volume, kept)
+        {
+            return Err(format!(
+                "node {node} has tasks of the service and cannot check who owns volume {}: upgrade its swarmd first",
+                volume.name
+            ));
+        }
         if kept || is_assigned {
             return Ok(());
         }
@@ -83,8 +92,28 @@ impl<'a> Volumes<'a> {
         }
     }
 
+    /// Returns [`VolumeClaim::inherited`] for a new claim.
+    pub(super) fn claim_is_inherited(
+        &self,
+        old: Option<&Service>,
+        volume: &NamedVolume<'_>,
+        kept: bool,
+    ) -> bool {
+        !volume.follows_labels() && (kept || self.is_inherited(old, volume))
+    }
+
+    /// Returns the hostname of a node that may hold the service's data and gets no task with a new claim.
+    fn older_node_of(&self, service: &Service) -> Option<&'a str> {
+        let state = self.state;
+        let nodes = (state.tasks_of_service(&service.id))
+            .filter_map(|task| state.node(&task.node_id)?.description.as_ref());
+        let older = nodes.filter(|node| (1..OWNERSHIP).contains(&node.feature_level));
+        let hostname = older.map(|node| node.hostname.as_str()).min();
+        hostname.filter(|_| state.feature_level() >= OWNERSHIP)
+    }
+
     /// Whether the deployer's services have this volume from an admin, or from before feature level 8.
-    pub(super) fn is_inherited(&self, old: Option<&Service>, volume: &NamedVolume<'_>) -> bool {
+    fn is_inherited(&self, old: Option<&Service>, volume: &NamedVolume<'_>) -> bool {
         let gives = |service: &Service, has: &Effects<'_>| {
             has.volumes.iter().any(|other| {
                 other.name == volume.name

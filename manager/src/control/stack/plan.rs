@@ -11,7 +11,7 @@ use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
     Annotations, Config, FileSpec, Network, NetworkSpec, ObjectKind, Secret, Service, ServiceSpec,
     StackAction, StackChange, StackPlan, StackRevision, StackStep, StoreAction, Transaction,
-    object,
+    VolumeClaim, object,
 };
 use swarm_store::{ProposeError, State};
 use tonic::Status;
@@ -37,6 +37,8 @@ pub(super) struct Wanted {
     gone: BTreeSet<(String, String)>,
     /// These are the objects of an earlier deployment; others of the stack stay.
     takes_back: bool,
+    /// The volume claims that each of its services had then, by name.
+    claims: BTreeMap<String, Vec<VolumeClaim>>,
 }
 
 /// What is to be done, and the way back.
@@ -110,7 +112,10 @@ impl Wanted {
             planner.file(*kind, spec)?;
         }
         for spec in &self.services {
-            planner.service(spec)?;
+            planner.service(
+                spec,
+                self.claims.get(spec.name()).map_or(&[], Vec::as_slice),
+            )?;
         }
         planner.renew_others()?;
         planner.others_gone(self)?;
@@ -199,7 +204,15 @@ impl Planner<'_> {
             name: name.to_owned(),
             kind: kind.word().to_owned(),
             before,
+            volume_claims: Vec::new(),
         });
+    }
+
+    /// Adds the service's volume claims to the change that was noted last.
+    fn had_claims(&mut self, old: &Service) {
+        if let Some(change) = self.planned.changes.last_mut() {
+            change.volume_claims = old.task_claims();
+        }
     }
 
     /// Refuses an object of somebody else's.
@@ -361,7 +374,8 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn service(&mut self, spec: &ServiceSpec) -> Result<(), Status> {
+    /// `claims`: those that come back with an earlier spec.
+    fn service(&mut self, spec: &ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Service, spec.name());
         let named = |status: Status| {
             Status::new(
@@ -374,7 +388,8 @@ impl Planner<'_> {
             ..spec.clone()
         };
         let Some(old) = self.state.service_by_name(name).cloned() else {
-            let (new, network) = service::creation(&self.state, spec).map_err(named)?;
+            let (mut new, network) = service::creation(&self.state, spec).map_err(named)?;
+            new.volume_claims = claims.to_vec();
             let actions = network.into_iter();
             let actions = actions.chain([create(object::Object::Service(new))]);
             self.act(actions.collect()).map_err(named)?;
@@ -395,8 +410,17 @@ impl Planner<'_> {
         {
             task.force_update = forced + u64::from(is_renewed);
         }
-        let (new, network) =
+        let (mut new, network) =
             service::change(&self.state, Service::clone(&old), spec).map_err(named)?;
+        for claim in claims {
+            if !new
+                .volume_claims
+                .iter()
+                .any(|known| known.source == claim.source)
+            {
+                new.volume_claims.push(claim.clone());
+            }
+        }
         let new_spec = new.spec.clone().unwrap_or_default();
         if new_spec == old_spec {
             self.step(StackAction::Keep, kind, name, String::new());
@@ -413,6 +437,7 @@ impl Planner<'_> {
         );
         let before = with_names(&self.state, old_spec);
         self.was(kind, name, Some(Before::Service(before)));
+        self.had_claims(&old);
         Ok(())
     }
 
@@ -449,6 +474,7 @@ impl Planner<'_> {
             if is_ours && wanted.goes(ObjectKind::Service, old.name()) {
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
+                self.had_claims(&old);
             } else if is_ours
                 && !wanted.takes_back
                 && !wanted.services.iter().any(|spec| spec.name() == old.name())
@@ -657,7 +683,12 @@ pub(super) fn back(
     let of_it = of_it.filter(|kept| kept.number == number);
     for change in of_it.flat_map(|kept| &kept.changes) {
         match change.before.clone() {
-            Some(Before::Service(spec)) => wanted.services.push(spec),
+            Some(Before::Service(spec)) => {
+                wanted
+                    .claims
+                    .insert(change.name.clone(), change.volume_claims.clone());
+                wanted.services.push(spec);
+            }
             Some(Before::Network(spec)) => wanted.networks.push(spec),
             Some(Before::Config(spec)) => wanted.files.push((ObjectKind::Config, spec)),
             Some(Before::Secret(spec)) => wanted.files.push((ObjectKind::Secret, spec)),
