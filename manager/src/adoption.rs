@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use swarm_identity::RootDigest;
 use swarm_identity::identity::trust::may_be_later_epoch;
 use swarm_proto::names::{is_attachment, task_short_name};
+use swarm_proto::network::Driver;
+use swarm_proto::privileges::over_node;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
-    Cluster, EndpointEntry, FileSpec, GlobalMode, HeldNetwork, Holdings, Network, Node, NodeRole,
-    Object, ObjectKind, PublishMode, Service, ServiceSpec, Task, TaskState, VirtualIp,
-    service_mode,
+    Cluster, EndpointEntry, FileSpec, GlobalMode, HeldNetwork, Holdings, LogDriver, Network,
+    NetworkSpec, Node, NodeRole, Object, ObjectKind, PublishMode, Service, ServiceSpec, Task,
+    TaskState, VirtualIp, service_mode,
 };
 use swarm_store::{State, files_of};
 
@@ -25,16 +27,6 @@ use crate::ca::new_tokens;
 use crate::control::validate;
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::constraint::same;
-
-fn over_node(task: &swarm_proto::v1::TaskSpec) -> Option<&'static str> {
-    if task.host.as_ref().is_some_and(|host| host.privileged) {
-        return Some("privileged");
-    }
-    let mut mounts = task.container.iter().flat_map(|c| &c.mounts);
-    mounts
-        .any(|m| m.r#type() == swarm_proto::v1::MountType::Bind)
-        .then_some("a bind mount")
-}
 
 /// Why nothing else is done meanwhile.
 pub const GATHERING: &str = "the swarm is being recovered from its agents: run `swarm recover --finish` on its manager when all nodes have accepted it";
@@ -566,18 +558,16 @@ impl Adoption {
         let Some(spec) = task.spec.as_deref() else {
             return;
         };
-        let is_macvlan = |id: &str| {
-            let network = self
-                .state
-                .network(id)
-                .and_then(|network| network.spec.as_ref());
-            network.is_some_and(|network| network.driver == "macvlan")
-        };
-        let lan = spec
-            .networks
-            .iter()
-            .any(|network| is_macvlan(&network.target));
-        if let Some(privilege) = over_node(spec).or(lan.then_some("a macvlan network")) {
+        let mut networks =
+            (spec.networks.iter()).filter_map(|network| self.state.network(&network.target));
+        let is_on_lan = networks
+            .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
+        let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
+        let is_logged_remotely = logs.any(|destination| destination.is_on_the_network());
+        let privilege = over_node(spec)
+            .or(is_on_lan.then_some("a macvlan or routed network"))
+            .or(is_logged_remotely.then_some("a log address"));
+        if let Some(privilege) = privilege {
             self.privileged.insert(format!(
                 "{} service {} from {holders}, image {}: {privilege}",
                 if task.slot == 0 {
@@ -671,6 +661,7 @@ impl Adoption {
             spec: Some(spec),
             spec_version: newest.spec_version,
             endpoint: Some(endpoint),
+            volume_claims: newest.volume_claims.clone(),
             revision: 1,
             revised_at: newest.meta.and_then(|meta| meta.created_at),
             ..Service::default()

@@ -10,7 +10,10 @@ use prost_types::Timestamp;
 use swarm_proto::defaults::AWAITED;
 use swarm_proto::level;
 use swarm_proto::v1::rejection::Code;
-use swarm_proto::v1::{Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, Task};
+use swarm_proto::v1::{
+    Cluster, ManagerStatus, Node, NodeRole, NodeState, Object, Rejection, StoreAction, Task,
+    Transaction, store_action,
+};
 
 use crate::draft::{Draft, Kind as _};
 use crate::index::note;
@@ -116,11 +119,19 @@ impl State {
     /// # Errors
     /// Its name, or an address of it, is another's. Nothing is changed then.
     pub fn adopt(&mut self, object: Object, name: &str) -> Result<(), String> {
+        let creation = StoreAction {
+            action: Some(store_action::Action::Create(object.clone())),
+        };
+        let needed = level::to_apply(&Transaction {
+            actions: vec![creation],
+            ..Transaction::default()
+        });
         let object = stored(object).ok_or("it is of no known kind")?;
         if self.id_of(object.kind(), name).is_some() {
             return Err("another one has its name".to_owned());
         }
         let mut next = self.clone();
+        next.level = next.level.max(needed);
         if let AnyObject::Task(task) = &object {
             note(
                 &mut next.tasks_by_service,
