@@ -121,10 +121,11 @@ impl Daemon {
             if lines.is_empty() {
                 return Ok(());
             }
-            lines
-                .iter()
-                .filter(|line| !quiet && !before.contains(*line))
-                .try_for_each(|line| output::line(line))?;
+            output::lines(
+                lines
+                    .iter()
+                    .filter(|line| !quiet && !before.contains(*line)),
+            )?;
             before = lines;
             // All that have come meanwhile are one reason to look. A watch that fell behind is begun again.
             let come = (&mut changes).ready_chunks(PAGE_SIZE as usize).next().await;

@@ -64,10 +64,8 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
             output::line("All nodes have the new root. The join tokens are new, too.")?;
         }
     }
-    output::line(
-        String::from_utf8_lossy(&daemon.cluster().await?.root_ca.unwrap_or_default().cert_pem)
-            .trim(),
-    )
+    let root = daemon.cluster().await?.root_ca.unwrap_or_default();
+    output::lines(String::from_utf8_lossy(&root.cert_pem).trim().lines())
 }
 
 /// Nothing when all nodes have the newest root.

@@ -49,7 +49,7 @@ fn control_characters_are_escaped_in_tables_and_messages_but_not_in_streams_or_j
     for script in [
         "swarm status",
         "swarm why bad",
-        "swarm why task bad.1",
+        "swarm why task $(swarm service ps -q bad)",
         "swarm events",
         "swarm service ps --no-trunc bad",
         "swarm service ps --no-trunc --format '{{.Error}}' bad",
