@@ -1,8 +1,9 @@
 //! Filters of lists, as clients of different ages write them. Pure.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
-use regex::bytes::RegexBuilder;
+use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
 use crate::answer::Refusal;
@@ -14,9 +15,69 @@ const VALUES_MAX: usize = 10_000;
 /// Most bytes that a pattern may take when it is ready to be used.
 const PATTERN_MAX: usize = 1 << 18;
 
+/// Most values of the filter `name` that are regular expressions and not plain names. Each is compiled and kept.
+const PATTERNS_MAX: usize = 64;
+
+/// Most bytes of the text of one regular expression.
+const PATTERN_TEXT_MAX: usize = 4096;
+
 /// Values by the name of their filter: `{"name": {"web": true}}`, or `{"name": ["web"]}`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Filters(BTreeMap<String, Vec<String>>);
+#[derive(Clone, Debug, Default)]
+pub struct Filters(BTreeMap<String, Vec<String>>, OnceLock<Vec<Pattern>>);
+
+impl PartialEq for Filters {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
+impl Eq for Filters {}
+
+/// A value of the filter `name`, prepared once for all objects of a list.
+#[derive(Clone, Debug)]
+enum Pattern {
+    /// Has no special character but the dot, and needs no compiling.
+    Plain(String),
+    Regex(Regex),
+}
+
+impl Pattern {
+    fn is_plain(text: &str) -> bool {
+        !text.contains(|c: char| "\\+*?()|[]{}^$".contains(c))
+    }
+
+    /// `None` if it is invalid or too large: it then matches nothing.
+    fn new(text: &str) -> Option<Self> {
+        if Self::is_plain(text) {
+            return Some(Self::Plain(text.to_owned()));
+        }
+        let mut builder = RegexBuilder::new(text);
+        let builder = builder.unicode(false).size_limit(PATTERN_MAX);
+        let regex = builder.dfa_size_limit(PATTERN_MAX).build();
+        regex.ok().map(Self::Regex)
+    }
+
+    fn is_in(&self, text: &[u8]) -> bool {
+        match self {
+            Self::Plain(plain) if plain.is_empty() => true,
+            Self::Plain(plain) => text.windows(plain.len()).any(|part| {
+                let mut pairs = plain.bytes().zip(part);
+                pairs.all(|(wanted, found)| wanted == b'.' || wanted == *found)
+            }),
+            Self::Regex(regex) => regex.is_match(text),
+        }
+    }
+}
+
+fn check_patterns(names: &[String]) -> Result<(), Refusal> {
+    let patterns = || names.iter().filter(|name| !Pattern::is_plain(name));
+    if patterns().count() > PATTERNS_MAX || patterns().any(|text| text.len() > PATTERN_TEXT_MAX) {
+        return Err(Refusal::bad(format!(
+            "invalid filter 'name': use at most {PATTERNS_MAX} regular expressions of at most {PATTERN_TEXT_MAX} bytes each"
+        )));
+    }
+    Ok(())
+}
 
 impl Filters {
     /// Reads the query parameter `filters`; an empty text is no filter.
@@ -48,7 +109,9 @@ impl Filters {
                 .ok_or_else(|| Refusal::bad(format!("more than {VALUES_MAX} values in filters")))?;
             filters.insert(name, values);
         }
-        Ok(Self(filters))
+        let filters = Self(filters, OnceLock::new());
+        check_patterns(filters.of("name"))?;
+        Ok(filters)
     }
 
     /// Refuses filters that a list does not have.
@@ -77,7 +140,7 @@ impl Filters {
     /// All but these.
     #[must_use]
     pub fn without(&self, names: &[&str]) -> Self {
-        let mut left = self.clone();
+        let mut left = Self(self.0.clone(), OnceLock::new());
         left.0.retain(|name, _| !names.contains(&name.as_str()));
         left
     }
@@ -87,7 +150,7 @@ impl Filters {
     pub fn with(mut self, name: &str, values: &[&str]) -> Self {
         let values = values.iter().map(|value| (*value).to_owned());
         self.0.insert(name.to_owned(), values.collect());
-        self
+        Self(self.0, OnceLock::new())
     }
 
     /// As a query has it; empty if there are none.
@@ -120,13 +183,15 @@ impl Filters {
     /// Whether one of the patterns of a filter is found in a text, or it has none. A part of a name is a pattern, too.
     #[must_use]
     pub fn matches(&self, name: &str, text: &str) -> bool {
-        self.any(name, |pattern| {
-            let pattern = RegexBuilder::new(pattern)
-                .unicode(false)
-                .size_limit(PATTERN_MAX)
-                .build();
-            pattern.is_ok_and(|pattern| pattern.is_match(text.as_bytes()))
-        })
+        let values = self.of(name);
+        let prepare =
+            || -> Vec<Pattern> { values.iter().filter_map(|one| Pattern::new(one)).collect() };
+        let any = |patterns: &[Pattern]| patterns.iter().any(|one| one.is_in(text.as_bytes()));
+        match name {
+            _ if values.is_empty() => true,
+            "name" => any(self.1.get_or_init(prepare)),
+            _ => any(&prepare()),
+        }
     }
 
     /// Whether a container of this name is meant by the filter `name`, which may have the slash that names have in lists.
@@ -211,13 +276,27 @@ mod tests {
     #[test]
     fn names_are_found_by_patterns() {
         let found = |pattern: &str, name: &str| {
-            let filters = Filters(BTreeMap::from([("name".into(), vec![pattern.into()])]));
+            let filters = Filters::default().with("name", &[pattern]);
             filters.matches("name", name)
         };
         assert!(found("eb", "web") && found("^/web$", "/web") && found("w[aeiou]b", "web"));
         assert!(!found("^/we$", "/web") && !found("api", "web"));
         assert!(!found("(", "("), "no pattern");
         assert!(!found("(a{1000}){1000}", "a"), "too large");
+        assert!(found("w.b", "a-web") && found("", "web") && !found("web.", "web"));
+    }
+
+    #[test]
+    fn regular_expressions_are_bounded_and_plain_names_are_not() {
+        let parse =
+            |names: Vec<&str>| Filters::parse(&serde_json::json!({"name": names}).to_string());
+        let plain = parse(vec!["web.1"; VALUES_MAX]).unwrap();
+        assert!(plain.container("web.1.x") && !plain.container("api"));
+        assert!(parse(vec!["^a$"; PATTERNS_MAX]).unwrap().container("a"));
+        let long = "a?".repeat(PATTERN_TEXT_MAX);
+        for names in [vec!["^a$"; PATTERNS_MAX + 1], vec![&long]] {
+            assert!(parse(names).unwrap_err().message.contains("at most 64"));
+        }
     }
 
     #[test]

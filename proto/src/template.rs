@@ -3,11 +3,23 @@
 //! The managers check them when a service is created, and the node fills them in for each of its
 //! tasks; those in files, the managers themselves. They are those of Docker Swarm, in the notation of Go's templates: a field, a quoted text,
 //! or `index .Service.Labels "key"`.
+//!
+//! Every expansion has a byte budget, and is measured before anything is allocated.
 
-use std::fmt::Write as _;
-
+use crate::defaults::MESSAGE_MAX;
 use crate::names::task_name;
-use crate::v1::{ContainerSpec, NodeDescription, Task};
+use crate::v1::{Annotations, ContainerSpec, NodeDescription, Task};
+
+/// Bytes that the templated texts of one spec expand to, together. Linux passes no larger environment by default.
+pub const SPEC_MAX: usize = 2 << 20;
+/// Bytes that one templated secret or config expands to: it is sent in one message.
+pub const FILE_MAX: usize = MESSAGE_MAX - 64;
+/// Bytes of the templated secrets and configs of one task, together.
+pub const TASK_TEMPLATES_MAX: usize = 8 << 20;
+/// Bytes of all secrets and configs of one task, templated or not.
+pub const TASK_FILES_MAX: usize = 32 << 20;
+/// Characters of the user's text that an error quotes.
+const EXCERPT_MAX: usize = 100;
 
 /// What can be asked for, for people who asked for something else.
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Node.Hostname, \
@@ -17,7 +29,7 @@ const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Nod
 const KNOWN_IN_FILES: &str = ", env \"NAME\", secret \"TARGET\" and config \"TARGET\"";
 
 /// Finds what `env "NAME"`, `secret "TARGET"` and `config "TARGET"` stand for, given both words.
-type Find<'a> = &'a dyn Fn(&str, &str) -> Option<String>;
+type Find<'f, 'v> = &'f dyn Fn(&str, &str) -> Option<&'v [u8]>;
 
 /// What the placeholders are filled in from.
 #[derive(Clone, Copy, Debug)]
@@ -30,15 +42,58 @@ pub struct Placeholders<'a> {
     pub node: &'a NodeDescription,
 }
 
+/// A stand-in for a task and its node, to check a service that has no tasks yet.
+#[derive(Debug)]
+pub struct Sample {
+    task: Task,
+    node: NodeDescription,
+}
+
+impl Sample {
+    /// For a service with this name and these labels.
+    #[must_use]
+    pub fn of(service: &Annotations) -> Self {
+        Self {
+            task: Task {
+                slot: 1,
+                service_id: "service".to_owned(),
+                service_annotations: Some(service.clone().into()),
+                ..Task::default()
+            },
+            node: NodeDescription {
+                hostname: "host".to_owned(),
+                ..NodeDescription::default()
+            },
+        }
+    }
+
+    /// The values of its placeholders.
+    #[must_use]
+    pub fn placeholders(&self) -> Placeholders<'_> {
+        Placeholders {
+            task: &self.task,
+            node_id: "node",
+            node: &self.node,
+        }
+    }
+}
+
 /// Fills in all placeholders of a container's spec.
 ///
 /// # Errors
-/// A sentence that names the first one that nobody knows, and where it is.
+/// The first text with an unknown placeholder, or at which the spec exceeds [`SPEC_MAX`].
 pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), String> {
-    let fill = |what: &str, text: &mut String| {
+    let mut left = SPEC_MAX;
+    let mut fill = |what: &str, text: &mut String| {
         if text.contains("{{") {
-            *text =
-                filled(text, from, None).map_err(|error| format!("{what} {text:?}: {error}"))?;
+            let template = Template {
+                text,
+                from,
+                find: None,
+            };
+            let filled = template.expand(left);
+            *text = filled.map_err(|error| format!("{what} {:?}: {error}", excerpt(text)))?;
+            left -= text.len();
         }
         Ok::<(), String>(())
     };
@@ -56,9 +111,19 @@ pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), St
 /// Fills in the placeholders of a secret or config. `find` gets "env", "secret" or "config", and a name.
 ///
 /// # Errors
-/// A sentence that names the first one that nobody knows, or for which there is nothing.
-pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_>) -> Result<String, String> {
-    filled(text, from, Some(find))
+/// The first placeholder that is unknown or has no value, or the result exceeds [`FILE_MAX`].
+pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<String, String> {
+    let find = Some(find);
+    Template { text, from, find }.expand(FILE_MAX)
+}
+
+/// Returns the length of what [`fill`] would return, without building it.
+///
+/// # Errors
+/// As [`fill`].
+pub fn measure(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<usize, String> {
+    let find = Some(find);
+    Template { text, from, find }.measure(FILE_MAX)
 }
 
 /// Whether the placeholders of a secret or config are such that can be filled in.
@@ -66,94 +131,144 @@ pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_>) -> Result<String
 /// # Errors
 /// A sentence that names the first one that cannot.
 pub fn check(text: &str) -> Result<(), String> {
-    let place = Placeholders {
-        task: &Task::default(),
-        node_id: "",
-        node: &NodeDescription::default(),
-    };
-    fill(text, place, &|_, _| Some(String::new())).map(drop)
+    let sample = Sample::of(&Annotations::default());
+    measure(text, sample.placeholders(), &|_, _| Some(&[][..])).map(drop)
 }
 
-fn filled(text: &str, from: Placeholders<'_>, find: Option<Find<'_>>) -> Result<String, String> {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some((before, action)) = rest.split_once("{{") {
-        let (action, after) = action
-            .split_once("}}")
-            .ok_or("a placeholder that begins with {{ has no }}")?;
-        // "{{- x -}}" also takes the space around it.
-        let trimmed = action.strip_prefix("- ");
-        out.push_str(match trimmed {
-            Some(_) => before.trim_end(),
-            None => before,
-        });
-        let action = trimmed.unwrap_or(action);
-        let trims_after = action.strip_suffix(" -");
-        out.push_str(&value(trims_after.unwrap_or(action).trim(), from, find)?);
-        rest = match trims_after {
-            Some(_) => after.trim_start(),
-            None => after,
-        };
-    }
-    out.push_str(rest);
-    Ok(out)
+/// Receives the pieces of an expansion; an error ends it.
+type Sink<'a> = &'a mut dyn FnMut(&str) -> Result<(), String>;
+
+struct Template<'a, 'v> {
+    text: &'a str,
+    from: Placeholders<'a>,
+    /// `None` in a spec.
+    find: Option<Find<'a, 'v>>,
 }
 
-fn value(action: &str, from: Placeholders<'_>, find: Option<Find<'_>>) -> Result<String, String> {
-    let more = if find.is_some() { KNOWN_IN_FILES } else { "" };
-    let unknown = || format!("{{{{{action}}}}} is not known; there are {KNOWN}{more}");
-    if let Some(text) = quoted(action) {
-        return Ok(text.to_owned());
-    }
-    if let (Some(find), Some((what @ ("env" | "secret" | "config"), name))) =
-        (find, action.split_once(' '))
-    {
-        let name = quoted(name.trim()).ok_or_else(unknown)?;
-        return find(what, name).ok_or_else(|| format!("the service has no {what} {name:?}"));
-    }
-    let Placeholders {
-        task,
-        node_id,
-        node,
-    } = from;
-    let service = task.service_annotations.as_deref();
-    let label = |key: &str| {
-        let found = service.and_then(|service| service.labels.get(key));
-        found.cloned().unwrap_or_default()
-    };
-    if let Some(key) = action.strip_prefix("index .Service.Labels ") {
-        return quoted(key.trim()).map(label).ok_or_else(unknown);
-    }
-    if let Some(key) = action.strip_prefix(".Service.Labels.") {
-        let plain = !key.is_empty() && key.chars().all(|c| c.is_alphanumeric() || c == '_');
-        return match plain {
-            true => Ok(label(key)),
-            false => Err(unknown()),
-        };
-    }
-    let platform = node.platform.clone().unwrap_or_default();
-    Ok(match action {
-        ".Service.ID" => task.service_id.clone(),
-        ".Service.Name" => service.map_or_else(String::new, |service| service.name.clone()),
-        ".Service.Labels" => {
-            let mut all = String::from("map[");
-            for (place, (key, value)) in service.iter().flat_map(|s| &s.labels).enumerate() {
-                let space = if place == 0 { "" } else { " " };
-                let _ = write!(all, "{space}{key}:{value}");
+impl Template<'_, '_> {
+    fn measure(&self, budget: usize) -> Result<usize, String> {
+        let mut size = 0;
+        self.render(&mut |piece| {
+            size += piece.len();
+            match size <= budget {
+                true => Ok(()),
+                false => Err(self.too_large()),
             }
-            all + "]"
+        })?;
+        Ok(size)
+    }
+
+    fn too_large(&self) -> String {
+        let (what, limit) = match self.find {
+            Some(_) => ("the template expands", FILE_MAX),
+            None => ("the templates of this service expand", SPEC_MAX),
+        };
+        let limit = limit.div_ceil(1 << 20);
+        format!("{what} to more than {limit} MiB: use fewer placeholders, or smaller values")
+    }
+
+    fn expand(&self, budget: usize) -> Result<String, String> {
+        let mut out = String::with_capacity(self.measure(budget)?);
+        self.render(&mut |piece| {
+            out.push_str(piece);
+            Ok(())
+        })?;
+        Ok(out)
+    }
+
+    fn render(&self, out: Sink<'_>) -> Result<(), String> {
+        let mut rest = self.text;
+        while let Some((before, action)) = rest.split_once("{{") {
+            let (action, after) = action
+                .split_once("}}")
+                .ok_or("a placeholder that begins with {{ has no }}")?;
+            // "{{- x -}}" also takes the space around it.
+            let trimmed = action.strip_prefix("- ");
+            out(match trimmed {
+                Some(_) => before.trim_end(),
+                None => before,
+            })?;
+            let action = trimmed.unwrap_or(action);
+            let trims_after = action.strip_suffix(" -");
+            self.value(trims_after.unwrap_or(action).trim(), out)?;
+            rest = match trims_after {
+                Some(_) => after.trim_start(),
+                None => after,
+            };
         }
-        ".Node.ID" => node_id.to_owned(),
-        ".Node.Hostname" => node.hostname.clone(),
-        ".Node.Platform.Architecture" => platform.architecture,
-        ".Node.Platform.OS" => platform.os,
-        ".Task.ID" => task.id.clone(),
-        ".Task.Name" => task_name(task),
-        // A global service has one task on each node, and numbers none.
-        ".Task.Slot" if task.slot == 0 => node_id.to_owned(),
-        ".Task.Slot" => task.slot.to_string(),
-        _ => return Err(unknown()),
-    })
+        out(rest)
+    }
+
+    fn value(&self, action: &str, out: Sink<'_>) -> Result<(), String> {
+        let unknown = || {
+            let more = self.find.map_or("", |_| KNOWN_IN_FILES);
+            let action = excerpt(action);
+            format!("{{{{{action}}}}} is not known; there are {KNOWN}{more}")
+        };
+        if let Some(text) = quoted(action) {
+            return out(text);
+        }
+        if let (Some(find), Some((what @ ("env" | "secret" | "config"), name))) =
+            (self.find, action.split_once(' '))
+        {
+            let name = quoted(name.trim()).ok_or_else(unknown)?;
+            let missing = || format!("the service has no {what} {:?}", excerpt(name));
+            let found = find(what, name).ok_or_else(missing)?;
+            return out(&String::from_utf8_lossy(found));
+        }
+        let Placeholders {
+            task,
+            node_id,
+            node,
+        } = self.from;
+        let service = task.service_annotations.as_deref();
+        let label = |key: &str| {
+            let found = service.and_then(|service| service.labels.get(key));
+            found.map_or("", String::as_str)
+        };
+        if let Some(key) = action.strip_prefix("index .Service.Labels ") {
+            return out(quoted(key.trim()).map(label).ok_or_else(unknown)?);
+        }
+        if let Some(key) = action.strip_prefix(".Service.Labels.") {
+            let plain = !key.is_empty() && key.chars().all(|c| c.is_alphanumeric() || c == '_');
+            return match plain {
+                true => out(label(key)),
+                false => Err(unknown()),
+            };
+        }
+        let platform = node.platform.as_ref();
+        match action {
+            ".Service.ID" => out(&task.service_id),
+            ".Service.Name" => out(service.map_or("", |service| &service.name)),
+            ".Service.Labels" => {
+                out("map[")?;
+                for (place, (key, value)) in service.iter().flat_map(|s| &s.labels).enumerate() {
+                    let space = if place == 0 { "" } else { " " };
+                    for piece in [space, key.as_str(), ":", value.as_str()] {
+                        out(piece)?;
+                    }
+                }
+                out("]")
+            }
+            ".Node.ID" => out(node_id),
+            ".Node.Hostname" => out(&node.hostname),
+            ".Node.Platform.Architecture" => out(platform.map_or("", |known| &known.architecture)),
+            ".Node.Platform.OS" => out(platform.map_or("", |known| &known.os)),
+            ".Task.ID" => out(&task.id),
+            ".Task.Name" => out(&task_name(task)),
+            // A global service has one task on each node, and numbers none.
+            ".Task.Slot" if task.slot == 0 => out(node_id),
+            ".Task.Slot" => out(&task.slot.to_string()),
+            _ => Err(unknown()),
+        }
+    }
+}
+
+fn excerpt(text: &str) -> String {
+    match text.char_indices().nth(EXCERPT_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
 fn quoted(text: &str) -> Option<&str> {
@@ -166,7 +281,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::v1::{Annotations, Mount, Platform};
+    use crate::v1::{Mount, Platform};
 
     fn fill(text: &str, slot: u64) -> Result<String, String> {
         let labels = [("tier".to_owned(), "front".to_owned())];
@@ -268,7 +383,11 @@ mod tests {
             node_id: "n1",
             node: &NodeDescription::default(),
         };
-        let find = |what: &str, name: &str| (name != "x").then(|| format!("<{what} {name}>"));
+        let values = ["<env A>", "<secret b>", "<config c>"].map(str::as_bytes);
+        let find = |what: &str, name: &str| {
+            let wanted = format!("<{what} {name}>");
+            values.into_iter().find(|value| *value == wanted.as_bytes())
+        };
         let fill = |text: &str| super::fill(text, place, &find);
         let text = "a={{env \"A\"}} b={{ secret \"b\" }}{{config \"c\"}} {{.Node.ID}}";
         assert_eq!(
@@ -281,6 +400,43 @@ mod tests {
         );
         assert!(fill("{{env A}}").unwrap_err().contains("and config"));
         assert!(check("{{range .}}").is_err() && check(text).is_ok());
+    }
+
+    #[test]
+    fn all_texts_of_a_spec_share_one_budget() {
+        let sample = Sample::of(&Annotations {
+            name: "web".to_owned(),
+            labels: [("big".to_owned(), "x".repeat(SPEC_MAX / 32))].into(),
+        });
+        let text = "{{.Service.Labels.big}}";
+        let mut full = ContainerSpec {
+            env: vec![text.to_owned(); 32],
+            ..ContainerSpec::default()
+        };
+        assert_eq!(expand(&mut full.clone(), sample.placeholders()), Ok(()));
+        full.mounts.push(Mount {
+            source: "{{.Service.Labels}}".repeat(5000),
+            ..Mount::default()
+        });
+        let error = expand(&mut full, sample.placeholders()).unwrap_err();
+        assert!(error.len() < 300, "it quotes only the beginning");
+        assert!(error.starts_with("mount source"), "{error}");
+        assert!(error.contains("more than 2 MiB"), "{error}");
+    }
+
+    #[test]
+    fn a_file_is_measured_before_it_is_built() {
+        let (sample, big) = (Sample::of(&Annotations::default()), vec![b'x'; FILE_MAX]);
+        let lookups = std::cell::Cell::new(0);
+        let find = |_: &str, _: &str| {
+            lookups.set(lookups.get() + 1);
+            Some(&big[..])
+        };
+        let once = "{{config \"big\"}}";
+        assert_eq!(measure(once, sample.placeholders(), &find), Ok(FILE_MAX));
+        let error = super::fill(&once.repeat(60_000), sample.placeholders(), &find).unwrap_err();
+        assert!(error.contains("more than 4 MiB"), "{error}");
+        assert_eq!(lookups.get(), 3, "it stops at the budget");
     }
 
     proptest! {

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::interpolate::Filling;
 
+/// Bytes of all values of one file, once their variables are filled in.
+const VALUES_BYTES_MAX: usize = 16 << 20;
+
 /// Variables in their order. Without "=" there is no value.
 pub type Variables = Vec<(String, Option<String>)>;
 /// Number of the line, and what is wrong with it.
@@ -14,10 +17,15 @@ pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variab
     let mut variables = Variables::new();
     let mut known = BTreeMap::new();
     let mut rest = text;
-    let mut line = 1;
+    let (mut line, mut bytes) = (1, 0);
     while !rest.is_empty() {
         let (variable, after) = one(rest, &known, outer).map_err(|message| (line, message))?;
         if let Some((name, Some(value))) = &variable {
+            bytes += value.len();
+            if bytes > VALUES_BYTES_MAX {
+                let message = "the values have more than 16 MB with their variables filled in";
+                return Err((line, message.to_owned()));
+            }
             known.insert(name.clone(), value.clone());
         }
         variables.extend(variable);
@@ -143,6 +151,14 @@ mod tests {
 
     fn outer(name: &str) -> Option<String> {
         (name == "HOST").then(|| "h1".to_owned())
+    }
+
+    #[test]
+    fn all_values_of_a_file_share_one_budget() {
+        let text = format!("A={}\n{}", "x".repeat(1 << 20), "B=$A\n".repeat(100));
+        let (line, message) = read(&text, &outer).unwrap_err();
+        assert_eq!(line, 17);
+        assert!(message.contains("more than 16 MB"), "{message}");
     }
 
     #[test]

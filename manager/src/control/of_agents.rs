@@ -1,18 +1,18 @@
 //! What agents ask about their tasks: which are forgotten, and what is in their files.
 
-use swarm_proto::names::file_path;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
 use swarm_proto::v1::{
-    ContainerSpec, ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse,
-    NodeDescription, ObjectKind, ReportUsageResponse, Task, TaskState, UsageReport,
+    ForgottenRequest, ForgottenResponse, GetTaskFileRequest, GetTaskFileResponse, NodeDescription,
+    ObjectKind, ReportUsageResponse, Task, TaskState, UsageReport,
 };
 use swarm_store::{State, files_of};
 use tonic::{Request, Response, Status};
 
 use super::Control;
 use super::attachment::node_of;
+use super::references::Contents;
 
 /// A task that is to be removed is as good as gone: its node may ask before it is.
 fn is_forgotten(state: &State, task: &str) -> bool {
@@ -44,31 +44,13 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     };
     // The agent says in which file it is.
     template::expand(&mut container, place).map_err(Status::invalid_argument)?;
-    let text = std::str::from_utf8(&spec.data);
-    let text = text.map_err(|_| Status::invalid_argument("a template must be text"))?;
-    let find = |what: &str, name: &str| find(state, &container, what, name);
-    let filled = template::fill(text, place, &find).map_err(Status::invalid_argument)?;
+    let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
+    // Once per task, since it reads all templates; an agent gives up at the first error.
+    if contents.is_first_template(kind, id) {
+        contents.check_sizes().map_err(Status::invalid_argument)?;
+    }
+    let filled = contents.expand(spec).map_err(Status::invalid_argument)?;
     Ok(filled.into())
-}
-
-/// What `env "NAME"`, `secret "TARGET"` and `config "TARGET"` stand for in a container.
-fn find(state: &State, container: &ContainerSpec, what: &str, name: &str) -> Option<String> {
-    let kind = match what {
-        "secret" => ObjectKind::Secret,
-        "config" => ObjectKind::Config,
-        _ => {
-            let mut env = container
-                .env
-                .iter()
-                .filter_map(|entry| entry.split_once('='));
-            let value = env.find(|(key, _)| *key == name).map(|(_, value)| value);
-            return Some(value.unwrap_or_default().to_owned());
-        }
-    };
-    let mut files = files_of(container, kind).iter();
-    let file = files.find(|file| file.target == name || file_path(kind, file) == name)?;
-    let data = &state.file(kind, &file.id)?.data;
-    Some(String::from_utf8_lossy(data).into_owned())
 }
 
 #[tonic::async_trait]
@@ -121,7 +103,7 @@ mod tests {
     use swarm_store::testing::{create, node, service, task};
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::{Bench, service_spec};
     use super::*;
 
     #[tokio::test]
@@ -218,5 +200,52 @@ mod tests {
             let refused = ask(id, caller).await.unwrap_err();
             assert_eq!(refused.code(), Code::PermissionDenied);
         }
+    }
+
+    #[tokio::test]
+    async fn oversized_files_are_refused_for_a_new_service_and_for_a_stored_task() {
+        let bench = Bench::new();
+        let big = "{{secret \"big\"}}";
+        bench.write([
+            secret("big", &"x".repeat(500_000), ""),
+            secret("bomb", &big.repeat(1000), "golang"),
+            secret("large", &big.repeat(6), "golang"),
+            secret("blank", &"{{\"\"}}".repeat(80_000), "golang"),
+        ]);
+        let with = |id: &str, copies: usize| {
+            let reference = |id: &str, target: String| FileReference {
+                id: id.to_owned(),
+                target,
+                ..FileReference::default()
+            };
+            let mut spec = service_spec("web");
+            let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+            container.secrets = vec![reference("big", "big".to_owned())];
+            let copies = (0..copies).map(|copy| reference(id, copy.to_string()));
+            container.secrets.extend(copies);
+            spec
+        };
+        for (id, copies, cause) in [
+            ("bomb", 1, "the template expands to more than 4 MiB"),
+            ("large", 3, "add up to more than 8 MiB"),
+            ("blank", 18, "add up to more than 8 MiB"),
+            ("big", 70, "add up to more than 32 MiB"),
+        ] {
+            let spec = with(id, copies);
+            let refused = bench.create_service(spec.clone()).await.unwrap_err();
+            assert!(refused.message().contains(cause), "{refused}");
+            assert!(refused.message().starts_with(&format!("secret {id}: ")));
+            if id != "big" {
+                // As an earlier version has accepted it.
+                let stored = Task {
+                    spec: spec.task,
+                    ..Task::default()
+                };
+                let state = bench.control.state().await.unwrap();
+                let refused = data(&state, &stored, ObjectKind::Secret, id).unwrap_err();
+                assert!(refused.message().contains(cause), "{refused}");
+            }
+        }
+        bench.create_service(with("large", 2)).await.unwrap();
     }
 }

@@ -1,15 +1,19 @@
 //! The secrets and configs that a service names.
 
+mod contents;
+
 use std::collections::HashMap;
 
 use swarm_proto::names::file_path;
-use swarm_proto::v1::{ObjectKind, ServiceSpec};
+use swarm_proto::template::{self, Sample};
+use swarm_proto::v1::{FileSpec, ObjectKind, ServiceSpec};
 use swarm_store::State;
 use tonic::Status;
 
+pub(super) use self::contents::Contents;
 use super::error;
 
-/// Names become IDs, and what is not said about a file is filled in.
+/// Names become IDs, and what is not said about a file is filled in. Refuses files that exceed a task's budgets.
 pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Status> {
     // Only where there is something to fill in: to change the task's spec is to copy it.
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
@@ -49,5 +53,17 @@ pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Statu
             )));
         }
     }
-    Ok(())
+    check_sizes(spec, |kind, id| state.file(kind, id)).map_err(Status::invalid_argument)
+}
+
+/// Checks the size of the files that a task of the service would get.
+fn check_sizes<'a>(
+    spec: &ServiceSpec,
+    lookup: impl Fn(ObjectKind, &str) -> Option<&'a FileSpec>,
+) -> Result<(), String> {
+    let container = spec.task.as_ref().and_then(|task| task.container.clone());
+    let mut container = container.unwrap_or_default();
+    let sample = Sample::of(&spec.annotations.clone().unwrap_or_default());
+    template::expand(&mut container, sample.placeholders())?;
+    Contents::new(&container, sample.placeholders(), lookup).check_sizes()
 }

@@ -10,10 +10,10 @@ use swarm_proto::template;
 use swarm_proto::timer::Timer;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
-    FailureAction, JobSchedule, NetworkAttachmentConfig, NodeDescription, Overlap, Placement,
-    PortConfig, PortProtocol, PublishMode, ResourceRequirements, Resources, RestartCondition,
-    RestartPolicy, ServiceMode, ServiceSpec, Task, TaskSpec, UpdateConfig, UpdateOrder,
-    placement_preference, service_mode,
+    FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement, PortConfig,
+    PortProtocol, PublishMode, ResourceRequirements, Resources, RestartCondition, RestartPolicy,
+    ServiceMode, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, placement_preference,
+    service_mode,
 };
 
 use super::container::container_spec;
@@ -176,22 +176,9 @@ fn filled_in<'a>(
     {
         return Ok(Cow::Borrowed(container));
     }
-    let task = Task {
-        slot: 1,
-        service_id: "service".to_owned(),
-        service_annotations: Some(service.clone().into()),
-        ..Task::default()
-    };
-    let place = template::Placeholders {
-        task: &task,
-        node_id: "node",
-        node: &NodeDescription {
-            hostname: "host".to_owned(),
-            ..NodeDescription::default()
-        },
-    };
+    let sample = template::Sample::of(service);
     let mut filled = container.clone();
-    template::expand(&mut filled, place).map_err(Invalid::argument)?;
+    template::expand(&mut filled, sample.placeholders()).map_err(Invalid::argument)?;
     Ok(Cow::Owned(filled))
 }
 

@@ -1,0 +1,107 @@
+//! What a task reads from its secrets and configs, within the byte budgets of [`swarm_proto::template`]. Pure.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use swarm_proto::names::file_path;
+use swarm_proto::template::{self, Placeholders, TASK_FILES_MAX, TASK_TEMPLATES_MAX};
+use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, ObjectKind};
+
+/// The secrets and configs of one task.
+pub(in crate::control) struct Contents<'a> {
+    place: Placeholders<'a>,
+    /// In the order in which an agent requests them.
+    files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)>,
+    /// The values of `env "NAME"`, `secret "TARGET"` and `config "TARGET"`: by function, then by argument.
+    values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>>,
+}
+
+impl<'a> Contents<'a> {
+    /// `container` is already expanded; `lookup` finds a secret or config by its ID.
+    pub fn new<'s: 'a>(
+        container: &'a ContainerSpec,
+        place: Placeholders<'a>,
+        lookup: impl Fn(ObjectKind, &str) -> Option<&'s FileSpec>,
+    ) -> Self {
+        let secrets = (container.secrets.iter()).map(|file| (ObjectKind::Secret, file));
+        let configs = (container.configs.iter()).map(|file| (ObjectKind::Config, file));
+        let files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)> = (secrets.chain(configs))
+            .filter_map(|(kind, file)| Some((kind, file, lookup(kind, &file.id)?)))
+            .collect();
+        let mut values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>> = HashMap::new();
+        let env = values.entry("env").or_default();
+        for (name, value) in container.env.iter().filter_map(|one| one.split_once('=')) {
+            env.entry(name.into()).or_insert(value.as_bytes());
+        }
+        for &(kind, file, spec) in &files {
+            let by_name = values.entry(kind.word()).or_default();
+            for name in [file.target.as_str().into(), file_path(kind, file).into()] {
+                by_name.entry(name).or_insert(&spec.data[..]);
+            }
+        }
+        Self {
+            place,
+            files,
+            values,
+        }
+    }
+
+    fn find(&self, function: &str, name: &str) -> Option<&'a [u8]> {
+        let found = self.values.get(function)?.get(name).copied();
+        found.or((function == "env").then_some(&[][..]))
+    }
+
+    /// Whether this is the first template that the task's agent requests.
+    pub fn is_first_template(&self, kind: ObjectKind, id: &str) -> bool {
+        let mut files = self.files.iter();
+        let first = files.find(|(_, _, spec)| !spec.template_driver.is_empty());
+        first.is_some_and(|(first, file, _)| *first == kind && file.id == id)
+    }
+
+    /// Expands one template.
+    ///
+    /// # Errors
+    /// It is malformed, names a file that the task does not have, or is too large.
+    pub fn expand(&self, spec: &FileSpec) -> Result<String, String> {
+        template::fill(text_of(spec)?, self.place, &|function, name| {
+            self.find(function, name)
+        })
+    }
+
+    /// Checks the size of each file and of all together, without expanding any.
+    ///
+    /// # Errors
+    /// The file at which a budget is exceeded.
+    pub fn check_sizes(&self) -> Result<(), String> {
+        let (mut templates, mut all) = (0, 0);
+        // A missing file is reported when its template is expanded.
+        let find = |function: &str, name: &str| Some(self.find(function, name).unwrap_or_default());
+        for (kind, file, spec) in &self.files {
+            let named = |reason: String| format!("{} {}: {reason}", kind.word(), file.name);
+            let mut size = spec.data.len();
+            if !spec.template_driver.is_empty() {
+                let text = text_of(spec).map_err(named)?;
+                // The source counts too: it takes time to read, even if it expands to nothing.
+                size = size.max(template::measure(text, self.place, &find).map_err(named)?);
+                templates += size;
+            }
+            all += size;
+            let (what, limit) = if templates > TASK_TEMPLATES_MAX {
+                ("templated secrets and configs", TASK_TEMPLATES_MAX)
+            } else if all > TASK_FILES_MAX {
+                ("secrets and configs", TASK_FILES_MAX)
+            } else {
+                continue;
+            };
+            return Err(named(format!(
+                "the {what} of one task add up to more than {} MiB: use fewer or smaller ones, or put the data in a volume",
+                limit >> 20
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn text_of(spec: &FileSpec) -> Result<&str, String> {
+    std::str::from_utf8(&spec.data).map_err(|_| "a template must be text".to_owned())
+}
