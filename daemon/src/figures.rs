@@ -3,7 +3,6 @@
 //! Each scrape reads what there is then; nothing is counted in between but by the kernel, the raft group and the journal.
 
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,20 +22,22 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use swarm_agent::containers::{ContainerView, Containers};
 use swarm_agent::runtime::personal::ContainerStats;
+use swarm_identity::admission::{Pool, Ticket};
 use swarm_insight::figures::{Cluster, cluster};
 use swarm_insight::journal::Journal;
 use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{HopState, LocalState, NodeRole};
 use swarm_store::Consensus as _;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use crate::node::Node;
-use crate::timing::ACCEPT_BACKOFF;
 
 /// Scrapes at once; more wait.
-const CONNECTIONS_MAX: usize = 16;
+const SCRAPES_MAX: usize = 16;
+/// Bytes of a request's headers.
+const HEADERS_MAX: usize = 16 << 10;
 /// For a request to come, and to be answered.
 const WITHIN: Duration = Duration::from_secs(30);
 /// As Prometheus wants it.
@@ -85,13 +86,18 @@ fn add(counters: &Counters, labels: &Labels, value: u64) {
 pub struct Figures {
     node: Arc<Node>,
     containers: Containers,
+    scrapes: Semaphore,
 }
 
 impl Figures {
     /// Of this node and its containers.
     #[must_use]
     pub fn new(node: Arc<Node>, containers: Containers) -> Self {
-        Self { node, containers }
+        Self {
+            node,
+            containers,
+            scrapes: Semaphore::new(SCRAPES_MAX),
+        }
     }
 
     /// Serves scrapes until it is dropped; never ends by itself. Without a listener it does nothing.
@@ -99,42 +105,40 @@ impl Figures {
         let Some(listener) = listener else {
             return std::future::pending().await;
         };
-        let (figures, places) = (Arc::new(self), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+        // No client authenticates here, so all connections stay in the pool.
+        let (figures, pool) = (Arc::new(self), Pool::default());
         loop {
-            let accepted = async {
-                let place = Arc::clone(&places).acquire_owned().await;
-                let place = place.map_err(io::Error::other)?;
-                Ok::<_, io::Error>((listener.accept().await?.0, place))
-            };
-            let (stream, place) = match accepted.await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a client that asks for figures");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    continue;
-                }
-            };
-            let figures = Arc::clone(&figures);
-            tokio::spawn(async move {
-                let service = service_fn(move |request| {
-                    let figures = Arc::clone(&figures);
-                    async move { Ok::<_, Infallible>(figures.answer(&request).await) }
-                });
-                let connection = http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .header_read_timeout(WITHIN)
-                    .serve_connection(TokioIo::new(stream), service);
-                if let Err(error) = connection.await {
-                    tracing::debug!(%error, "a client that asks for figures has gone");
-                }
-                drop(place);
-            });
+            let (stream, _, ticket) = pool.accept(|| listener.accept()).await;
+            tokio::spawn(Arc::clone(&figures).connected(stream, ticket));
         }
     }
 
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn connected(self: Arc<Self>, stream: TcpStream, ticket: Ticket) {
+        let (evicted, ticket) = (ticket.evicted(), Arc::new(ticket));
+        let service = service_fn(move |request| {
+            let (figures, ticket) = (Arc::clone(&self), Arc::clone(&ticket));
+            async move { Ok::<_, Infallible>(figures.answer(&request, &ticket).await) }
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(WITHIN)
+            .max_buf_size(HEADERS_MAX)
+            .serve_connection(TokioIo::new(stream), service);
+        tokio::select! {
+            served = connection => if let Err(error) = served {
+                tracing::debug!(%error, "a metrics client has disconnected");
+            },
+            () = evicted => {}
+        }
+    }
+
+    async fn answer(&self, request: &Request<Incoming>, ticket: &Ticket) -> Response<Full<Bytes>> {
+        let scrape = async {
+            let _turn = self.scrapes.acquire().await;
+            ticket.protect(self.text()).await
+        };
         let (status, kind, text) = match request.uri().path() {
-            "/metrics" => match tokio::time::timeout(WITHIN, self.text()).await {
+            "/metrics" => match tokio::time::timeout(WITHIN, scrape).await {
                 Ok(text) => (StatusCode::OK, OPEN_METRICS, text),
                 Err(_) => {
                     let text = format!("the figures were not read within {WITHIN:?}\n");
@@ -142,7 +146,7 @@ impl Figures {
                 }
             },
             "/health" => (StatusCode::OK, "text/plain", "swarmd runs\n".to_owned()),
-            "/ready" => match self.trouble().await {
+            "/ready" => match ticket.protect(self.trouble()).await {
                 None => (StatusCode::OK, "text/plain", "ready\n".to_owned()),
                 Some(trouble) => (
                     StatusCode::SERVICE_UNAVAILABLE,

@@ -2,6 +2,7 @@
 
 use std::ffi::{c_char, c_int};
 use std::fs::DirBuilder;
+use std::io::Write as _;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("swarmd ends: {error:#}");
-            eprintln!("swarmd: {error:#}");
+            let _ = writeln!(std::io::stderr(), "swarmd: {error:#}");
             ExitCode::FAILURE
         }
     }
@@ -116,6 +117,8 @@ fn start_log(args: &Args) {
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(LOGGED));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
+        // A failed write would be reported with `eprintln!`, which panics when stderr is full or closed.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr);
     if args.log_json {
         log.json().init();

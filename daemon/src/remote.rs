@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,25 +17,27 @@ use futures::stream::{self, Stream};
 use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
 use swarm_agent::session::SessionState;
 use swarm_docker as docker;
+use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket, is_eviction};
 use swarm_identity::docker::{Client, DockerServer, Fingerprint, client_of, request_server};
 use swarm_identity::{Identity, Person, Renewal};
 use swarm_proto::ClusterId;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{Author, Rights};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::environment::Host;
-use crate::timing::{ACCEPT_BACKOFF, HANDSHAKE_MAX, KEEP_ALIVE, START_RETRY, START_RETRY_MAX};
+use crate::timing::{KEEP_ALIVE, START_RETRY, START_RETRY_MAX};
 
-/// Connections and handshakes at once; more wait until one ends.
-const CONNECTIONS_MAX: usize = 1024;
+/// Authenticated connections of one listener: half of what the API serves, so that its unix socket stays usable.
+const CONNECTIONS_MAX: usize = 2048;
+/// Connections of one user to one listener.
+const USER_CONNECTIONS_MAX: usize = 512;
 /// Part of the life of a certificate after which the next is asked for.
 const RENEW_AT: f64 = 0.5;
 /// Between two certificates for the same names, however short they live.
@@ -204,7 +206,8 @@ impl Remote {
         let accepting = listener.map(|listener| Accepting {
             remote: self,
             listener,
-            places: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            pool: Pool::default(),
+            users: Quota::new(USER_CONNECTIONS_MAX, CONNECTIONS_MAX),
             handshakes: JoinSet::new(),
         });
         stream::unfold(accepting, |accepting| async move {
@@ -258,60 +261,41 @@ async fn request(
 struct Accepting {
     remote: Remote,
     listener: TcpListener,
-    places: Arc<Semaphore>,
+    pool: Pool,
+    users: Quota,
     handshakes: JoinSet<Option<RemoteConnection>>,
 }
 
 impl Accepting {
     async fn next(&mut self) -> RemoteConnection {
         loop {
-            let places = Arc::clone(&self.places);
-            let accepted = async {
-                let place = places.acquire_owned().await.map_err(io::Error::other)?;
-                Ok::<_, io::Error>((self.listener.accept().await?, place))
-            };
             tokio::select! {
                 Some(done) = self.handshakes.join_next() => match done {
                     Ok(Some(connection)) => return connection,
                     Ok(None) => {}
                     Err(error) => tracing::error!(%error, "a TLS handshake ended abnormally"),
                 },
-                accepted = accepted => match accepted {
-                    Ok(((stream, peer), place)) => {
-                        let access = self.remote.access.subscribe();
-                        self.handshakes.spawn(greeted(stream, peer, access, place));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot accept a client of Docker's API");
-                        tokio::time::sleep(ACCEPT_BACKOFF).await;
-                    }
-                },
+                (stream, peer, ticket) = self.pool.accept(|| self.listener.accept()) => {
+                    let (access, users) = (self.remote.access.subscribe(), self.users.clone());
+                    self.handshakes.spawn(async move {
+                        admit(stream, ticket, access, &users).await.unwrap_or_else(|reason| {
+                            tracing::warn!(%peer, reason, "client of Docker's API refused");
+                            None
+                        })
+                    });
+                }
             }
         }
     }
 }
 
-async fn greeted(
+/// Authenticates a client, and moves its connection from the pool to its user's quota. `None` if it is evicted first.
+async fn admit(
     stream: TcpStream,
-    peer: SocketAddr,
+    ticket: Ticket,
     access: watch::Receiver<Access>,
-    place: OwnedSemaphorePermit,
-) -> Option<RemoteConnection> {
-    let handshake = tokio::time::timeout(HANDSHAKE_MAX, handshake(stream, access, place));
-    let reason = match handshake.await {
-        Ok(Ok(connection)) => return Some(connection),
-        Ok(Err(reason)) => reason,
-        Err(_) => format!("no TLS handshake within {HANDSHAKE_MAX:?}"),
-    };
-    tracing::warn!(%peer, reason, "client of Docker's API refused");
-    None
-}
-
-async fn handshake(
-    stream: TcpStream,
-    access: watch::Receiver<Access>,
-    place: OwnedSemaphorePermit,
-) -> Result<RemoteConnection, String> {
+    users: &Quota,
+) -> Result<Option<RemoteConnection>, String> {
     let text = |error: io::Error| error.to_string();
     let server = access.borrow().server.clone();
     let (server, cluster) = server
@@ -321,12 +305,11 @@ async fn handshake(
     setsockopt(&stream, sockopt::KeepAlive, &true)
         .and_then(|()| setsockopt(&stream, sockopt::TcpKeepIdle, &KEEP_ALIVE))
         .map_err(|error| text(error.into()))?;
-    // To end the connection from outside, whoever waits on it.
-    let socket = stream.as_fd().try_clone_to_owned().map_err(text)?;
-    let stream = TlsAcceptor::from(server.config)
-        .accept(stream)
-        .await
-        .map_err(text)?;
+    let handshake = ticket.handshake(stream, server.config, HANDSHAKE_TIMEOUT);
+    let mut stream = match handshake.await {
+        Err(error) if is_eviction(&error) => return Ok(None),
+        done => done.map_err(text)?,
+    };
     let certificates = stream.get_ref().1.peer_certificates();
     let certificate = certificates
         .and_then(<[_]>::first)
@@ -334,6 +317,23 @@ async fn handshake(
     let client = client_of(certificate, &cluster).map_err(|error| error.to_string())?;
     let rights = access.borrow().clients.get(&client.fingerprint).cloned();
     let rights = rights.ok_or_else(|| format!("the certificate of {} was revoked", client.name))?;
+    let permit = match users.acquire(&client.name) {
+        Ok(permit) => permit,
+        Err(exceeded) => {
+            let name = &client.name;
+            let reason = format!("too many connections for {name}: {exceeded}; close idle ones");
+            let refusal = tokio::time::timeout(HANDSHAKE_TIMEOUT, refuse(&mut stream, &reason));
+            tokio::select! {
+                _ = refusal => {}
+                () = ticket.evicted() => {}
+            }
+            return Err(reason);
+        }
+    };
+    ticket.authenticated();
+    // To end the connection from outside, whoever waits on it.
+    let socket = stream.get_ref().0.as_fd().try_clone_to_owned();
+    let socket = socket.map_err(text)?;
     let from = stream
         .get_ref()
         .0
@@ -350,12 +350,25 @@ async fn handshake(
         rights,
     });
     tracing::debug!(name = client.name, "client of Docker's API");
-    Ok(RemoteConnection {
+    Ok(Some(RemoteConnection {
         person,
         stream,
         _guard: AbortOnDropHandle::new(tokio::spawn(guard(access, client, socket))),
-        _place: place,
-    })
+        _permit: permit,
+    }))
+}
+
+/// Responds to the client's first request with status 429.
+async fn refuse(stream: &mut TlsStream<TcpStream>, reason: &str) -> io::Result<()> {
+    // Clients ignore a response that precedes their request.
+    let _request = stream.read(&mut vec![0; 16 << 10]).await?;
+    let body = serde_json::json!({ "message": reason }).to_string();
+    let response = format!(
+        "HTTP/1.1 429 Too Many Requests\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await
 }
 
 /// Ends a connection as soon as its client is not let in any more.
@@ -376,7 +389,7 @@ pub struct RemoteConnection {
     person: Arc<Person>,
     stream: TlsStream<TcpStream>,
     _guard: AbortOnDropHandle<()>,
-    _place: OwnedSemaphorePermit,
+    _permit: QuotaPermit,
 }
 
 impl AsyncRead for RemoteConnection {

@@ -6,10 +6,6 @@ use std::time::Duration;
 pub(crate) const START_RETRY: Duration = Duration::from_millis(200);
 /// ...up to this. Longer: so much later the manager is back after its network is.
 pub(crate) const START_RETRY_MAX: Duration = Duration::from_secs(10);
-/// Wait after a failed accept (out of file descriptors): it would fail again at once.
-pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// For a client of Docker's API on TCP to show its certificate. A slow line needs three round trips.
-pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// A silent client of Docker's API is probed after so many seconds: its host may be gone.
 pub(crate) const KEEP_ALIVE: u32 = 30;
 /// For requests that are being answered when the manager stops. Longer: `systemctl restart` takes longer.

@@ -28,6 +28,11 @@ fn digest(secret: &str) -> [u8; 32] {
     Sha256::digest(secret.as_bytes()).into()
 }
 
+/// A name for a session that does not reveal its secret.
+pub fn name_of(secret: &str) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(digest(secret))
+}
+
 fn add(known: &mut Known, now: Instant, life: Duration) -> String {
     known.retain(|_, since| now.duration_since(*since) < life);
     if known.len() >= MOST {

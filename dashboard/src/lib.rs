@@ -15,8 +15,7 @@ mod tls;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hyper::service::service_fn;
@@ -27,10 +26,9 @@ use rustls::ServerConfig;
 use serde_json::Value;
 use swarm_docker::Services;
 use swarm_docker::nodes::Nodes;
+use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket};
 use swarm_insight::Place;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::calls::Calls;
@@ -38,12 +36,14 @@ use crate::door::Door;
 use crate::live::Live;
 use crate::terminal::Terminals;
 
-/// Browsers' connections at once; more wait.
+/// Logged-in connections at once.
 const CONNECTIONS_MAX: usize = 1024;
-/// For a TLS handshake, and for the headers of a request.
+/// Connections of one session.
+const SESSION_CONNECTIONS_MAX: usize = 128;
+/// For the headers of a request, and for a connection to log in.
 const WITHIN: Duration = Duration::from_secs(10);
-/// After a failed accept: it would fail again at once.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Bytes of a request's headers. Browsers also send the cookies of other ports of the host.
+const HEADERS_MAX: usize = 64 << 10;
 
 /// What the page stands on.
 pub struct Parts {
@@ -63,12 +63,19 @@ pub struct Parts {
 pub struct Dashboard {
     parts: Parts,
     door: Mutex<Door>,
+    sessions: Quota,
     live: Arc<Live>,
     calls: Calls,
     /// The last hour, as all pages show it.
     events: tokio::sync::Mutex<Option<(Instant, Value)>>,
     terminals: Terminals,
     open: tokio::sync::Mutex<Option<Open>>,
+}
+
+/// One browser connection: in the listener's pool until a request shows a session, then in that session's quota.
+struct Admission {
+    ticket: Ticket,
+    session: OnceLock<QuotaPermit>,
 }
 
 struct Open {
@@ -94,6 +101,7 @@ impl Dashboard {
             live: Live::new(Arc::clone(&parts.place)),
             parts,
             door: Mutex::default(),
+            sessions: Quota::new(SESSION_CONNECTIONS_MAX, CONNECTIONS_MAX),
             calls: Calls::default(),
             events: tokio::sync::Mutex::default(),
             terminals: Terminals::default(),
@@ -188,53 +196,46 @@ impl Dashboard {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener, config: Arc<ServerConfig>) {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let pool = Pool::default();
         // They end with the listener.
         let mut served = tokio::task::JoinSet::new();
         loop {
-            let Ok(place) = Arc::clone(&places).acquire_owned().await else {
-                return;
-            };
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+            let (stream, _, ticket) = tokio::select! {
+                accepted = pool.accept(|| listener.accept()) => accepted,
                 Some(_) = served.join_next() => continue,
             };
-            match accepted {
-                Ok((stream, _)) => {
-                    let (page, config) = (Arc::clone(&self), Arc::clone(&config));
-                    served.spawn(async move {
-                        page.connected(stream, config).await;
-                        drop(place);
-                    });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a browser");
-                    tokio::time::sleep(ACCEPT_BACKOFF).await;
-                }
-            }
+            served.spawn(Arc::clone(&self).connected(stream, ticket, Arc::clone(&config)));
         }
     }
 
-    async fn connected(self: Arc<Self>, stream: TcpStream, config: Arc<ServerConfig>) {
+    async fn connected(
+        self: Arc<Self>,
+        stream: TcpStream,
+        ticket: Ticket,
+        config: Arc<ServerConfig>,
+    ) {
         // What is typed into a terminal waits for nothing else.
         let _ = stream.set_nodelay(true);
-        let handshake = TlsAcceptor::from(config).accept(stream);
-        let stream = match tokio::time::timeout(WITHIN, handshake).await {
-            Ok(Ok(stream)) => stream,
+        let stream = match ticket.handshake(stream, config, HANDSHAKE_TIMEOUT).await {
+            Ok(stream) => stream,
             // Browsers try, and ask the user about the certificate.
-            Ok(Err(error)) => return tracing::debug!(%error, "a browser does not go on"),
-            Err(_) => return,
+            Err(error) => return tracing::debug!(%error, "a browser does not go on"),
         };
-        let logged_in = Arc::new(AtomicBool::new(false));
-        let known = Arc::clone(&logged_in);
+        let admission = Arc::new(Admission {
+            ticket,
+            session: OnceLock::new(),
+        });
+        let shared = Arc::clone(&admission);
         let service = service_fn(move |request| {
-            let (page, known) = (Arc::clone(&self), Arc::clone(&known));
-            async move { Ok::<_, std::convert::Infallible>(page.answer(request, &known).await) }
+            let (page, admission) = (Arc::clone(&self), Arc::clone(&shared));
+            admission.ticket.count_request();
+            async move { Ok::<_, std::convert::Infallible>(page.answer(request, &admission).await) }
         });
         let mut server = auto::Builder::new(TokioExecutor::new());
         server
             .http1()
             .timer(TokioTimer::new())
+            .max_buf_size(HEADERS_MAX)
             .header_read_timeout(WITHIN);
         server
             .http2()
@@ -245,7 +246,7 @@ impl Dashboard {
         // Strangers take no place for long.
         let stranger = async {
             tokio::time::sleep(WITHIN).await;
-            if logged_in.load(Ordering::Relaxed) {
+            if admission.session.get().is_some() {
                 std::future::pending::<()>().await;
             }
         };
@@ -254,6 +255,7 @@ impl Dashboard {
                 tracing::debug!(%error, "a browser has gone");
             },
             () = stranger => {}
+            () = admission.ticket.evicted() => {}
         }
     }
 }

@@ -1,6 +1,5 @@
 //! What browsers ask for: the page itself, what it shows, and what people do with it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
@@ -17,8 +16,7 @@ use swarm_proto::v1::exec_request::Message as Sent;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::{EventsRequest, ExecResize, ExplainRequest, ObjectKind};
 
-use crate::Dashboard;
-use crate::{actions, terminal};
+use crate::{Admission, Dashboard, actions, door, terminal};
 
 /// Has the secret of the session. Not a cookie: browsers send those to every port of a host, and a service may listen there.
 const SESSION: HeaderName = HeaderName::from_static("x-swarm");
@@ -72,9 +70,9 @@ fn done() -> Reply {
 }
 
 impl Dashboard {
-    /// `known` is set when somebody has shown that he is logged in.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, known: &AtomicBool) -> Answer {
-        let mut answer = match self.handled(request, known).await {
+    /// Responds to one request. The first one with a valid session authenticates the connection.
+    pub(crate) async fn answer(&self, request: Request<Incoming>, admission: &Admission) -> Answer {
+        let mut answer = match self.handled(request, admission).await {
             Ok(answer) => answer,
             Err(refusal) => refusal.into(),
         };
@@ -95,7 +93,7 @@ impl Dashboard {
         answer
     }
 
-    async fn handled(&self, request: Request<Incoming>, known: &AtomicBool) -> Reply {
+    async fn handled(&self, request: Request<Incoming>, admission: &Admission) -> Reply {
         let path = request.uri().path().to_owned();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         if path == "/login" {
@@ -119,7 +117,16 @@ impl Dashboard {
             let message = "log in by the link that `swarm dashboard` prints on this node";
             return Err(Refusal::new(StatusCode::UNAUTHORIZED, message));
         }
-        known.store(true, Ordering::Relaxed);
+        if admission.session.get().is_none() {
+            let permit = self.sessions.acquire(&door::name_of(session));
+            let permit = permit.map_err(|exceeded| {
+                let message = format!("too many connections: {exceeded}; close some tabs");
+                Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
+            })?;
+            // Another request of this connection may have been faster.
+            let _ = admission.session.set(permit);
+            admission.ticket.authenticated();
+        }
         let parts: Vec<&str> = path.trim_start_matches("/api/").split('/').collect();
         if *request.method() == Method::POST {
             return self.act(&parts, &query, request.into_body()).await;

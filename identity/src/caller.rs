@@ -5,11 +5,12 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use swarm_proto::v1::NodeRole;
 use swarm_proto::{ClusterId, NodeId};
 
+use crate::admission::{QuotaPermit, Ticket};
 use crate::person::Person;
 
 /// What a verified certificate says of its holder.
@@ -89,9 +90,17 @@ pub struct ConnectionInfo {
     pub remote_addr: Option<SocketAddr>,
     /// Who is behind [`Caller::Local`].
     pub person: Option<Arc<Person>>,
-    // Keeps the connection's place among those of its node, or without a certificate, until
-    // the last request of it is gone.
-    pub(crate) _place: Option<Arc<tokio::sync::OwnedSemaphorePermit>>,
+    // What the connection is counted against, until its last request is gone.
+    pub(crate) _place: Option<Slot>,
+}
+
+/// A TLS connection's share of its listener.
+#[derive(Clone, Debug)]
+pub(crate) enum Slot {
+    /// One of its node's connections.
+    Node { _permit: Arc<QuotaPermit> },
+    /// It has no certificate, and stays in the listener's pool.
+    Anonymous(Weak<Ticket>),
 }
 
 impl ConnectionInfo {

@@ -3,6 +3,7 @@
 //! Knows the object model only: managers and agents both build on it. The
 //! clock is read for renewal and by rustls for validity; leases have nothing to do with it.
 
+pub mod admission;
 pub mod authorize;
 pub mod backup;
 pub mod ca;

@@ -2,33 +2,34 @@
 //!
 //! A listener is turned into a stream for tonic's `serve_with_incoming`; the
 //! stream owns its handshakes, and dropping it drops them. A handshake never
-//! holds up the next one, has a time limit, and there is a limit to how many go on at once.
+//! holds up the next one, and has a time limit; [`crate::admission`] bounds how many are open.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::stream::{self, Stream};
-use parking_lot::Mutex;
 use swarm_proto::v1::NodeRole;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
+use tower::layer::util::{Identity as NoLayer, Stack};
+use tower::util::MapRequestLayer;
 
-use crate::caller::{Caller, ConnectionInfo};
+use crate::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, Ticket, eviction, is_eviction};
+use crate::caller::{Caller, ConnectionInfo, PeerIdentity, Slot};
 use crate::cert::Leaf;
 use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, move_here};
@@ -37,16 +38,16 @@ use crate::person::Person;
 /// Wait after a failed accept (out of file descriptors): it would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Bytes that a client without a certificate may send on one connection: twice the largest request to the CA.
+const ANONYMOUS_BYTES_MAX: usize = 128 << 10;
+
 /// Bounds of a TLS listener.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// From the connection to the end of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Handshakes at once; more wait in the network's backlog. If it is more than a busy manager ends within its
-    /// callers' patience, they all give up, and none is ever done.
-    pub handshakes: usize,
-    /// Connections at once without a client certificate; more are refused.
-    pub anonymous: usize,
+    /// Connections that are in their handshake or have no client certificate; beyond that the oldest is closed.
+    pub unauthenticated: usize,
     /// Connections at once with the certificates of one node; more are refused. A node has one to a manager, and one for
     /// each connection to its API; a manager some to each other one.
     pub per_node: usize,
@@ -55,9 +56,8 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            handshake_timeout: Duration::from_secs(10),
-            handshakes: 128,
-            anonymous: 512,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
+            unauthenticated: Pool::default_capacity(),
             per_node: 512,
         }
     }
@@ -70,10 +70,24 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// not take that for their absence.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
+type Request = http::Request<tonic::body::Body>;
+type CountRequests = MapRequestLayer<fn(Request) -> Request>;
+
+/// Counts the requests of clients without a certificate: each one holds memory until it ends.
+fn count_request(request: Request) -> Request {
+    let info = request.extensions().get::<ConnectionInfo>();
+    if let Some(Slot::Anonymous(ticket)) = info.and_then(|info| info._place.as_ref())
+        && let Some(ticket) = ticket.upgrade()
+    {
+        ticket.count_request();
+    }
+    request
+}
+
 /// A gRPC server with the bounds that all of ours have: probes of silent
 /// connections, header size, streams per connection.
 #[must_use]
-pub fn grpc_server() -> Server {
+pub fn grpc_server() -> Server<Stack<CountRequests, NoLayer>> {
     Server::builder()
         .http2_keepalive_interval(Some(PROBE_INTERVAL))
         .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
@@ -81,6 +95,7 @@ pub fn grpc_server() -> Server {
         .max_concurrent_streams(1024)
         .initial_stream_window_size(2 << 20)
         .initial_connection_window_size(8 << 20)
+        .layer(CountRequests::new(count_request))
 }
 
 /// Accepts mutual TLS.
@@ -142,11 +157,8 @@ impl Listener {
         urgent: Option<mpsc::Sender<Connection>>,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + 'static {
         let state = Accepting {
-            places: Arc::new(Places {
-                anonymous: Arc::new(Semaphore::new(self.limits.anonymous)),
-                per_node: self.limits.per_node,
-                nodes: Mutex::default(),
-            }),
+            pool: Pool::new(self.limits.unauthenticated),
+            nodes: Quota::new(self.limits.per_node, usize::MAX),
             listener: self,
             handshakes: JoinSet::new(),
             urgent,
@@ -161,39 +173,9 @@ impl Listener {
 struct Accepting {
     listener: Listener,
     handshakes: JoinSet<Option<Connection>>,
-    places: Arc<Places>,
+    pool: Pool,
+    nodes: Quota,
     urgent: Option<mpsc::Sender<Connection>>,
-}
-
-/// Who may have how many connections.
-struct Places {
-    anonymous: Arc<Semaphore>,
-    per_node: usize,
-    nodes: Mutex<HashMap<String, Weak<Semaphore>>>,
-}
-
-impl Places {
-    /// A place for one more connection, kept until it is gone.
-    fn take(&self, node: Option<&str>) -> Result<OwnedSemaphorePermit, String> {
-        let Some(node) = node else {
-            let place = Arc::clone(&self.anonymous).try_acquire_owned();
-            return place.map_err(|_| "too many connections without a certificate".to_owned());
-        };
-        let mut nodes = self.nodes.lock();
-        let known = nodes.get(node).and_then(Weak::upgrade);
-        let places = known.unwrap_or_else(|| {
-            if nodes.len() == nodes.capacity() {
-                // Before it grows: nodes without a connection are forgotten.
-                nodes.retain(|_, places| places.strong_count() > 0);
-            }
-            let places = Arc::new(Semaphore::new(self.per_node));
-            nodes.insert(node.to_owned(), Arc::downgrade(&places));
-            places
-        });
-        places
-            .try_acquire_owned()
-            .map_err(|_| format!("node {node} has too many connections"))
-    }
 }
 
 impl Accepting {
@@ -212,51 +194,41 @@ impl Accepting {
                     Ok(None) => {}
                     Err(error) => tracing::error!(%error, "a TLS handshake ended abnormally"),
                 },
-                accepted = self.listener.acceptor.accept(),
-                    if self.handshakes.len() < self.listener.limits.handshakes =>
-                {
-                    match accepted {
-                        Ok((stream, peer)) => self.start(stream, peer),
-                        Err(error) => {
-                            tracing::warn!(%error, "cannot accept a connection");
-                            tokio::time::sleep(ACCEPT_BACKOFF).await;
-                        }
-                    }
+                (stream, peer, ticket) = self.pool.accept(|| self.listener.acceptor.accept()) => {
+                    self.start(stream, peer, ticket);
                 }
             }
         }
     }
 
-    fn start(&mut self, stream: BoxStream, peer: SocketAddr) {
+    fn start(&mut self, stream: BoxStream, peer: SocketAddr, ticket: Ticket) {
         // Asked for each connection: certificate and roots may have been replaced.
-        let acceptor = TlsAcceptor::from(self.listener.identity.server_config());
+        let config = self.listener.identity.server_config();
         let identity = Arc::clone(&self.listener.identity);
-        let places = Arc::clone(&self.places);
+        let nodes = self.nodes.clone();
         let timeout = self.listener.limits.handshake_timeout;
         self.handshakes.spawn(async move {
-            let handshake = handshake(stream, peer, acceptor, &identity, &places);
-            let refusal = match tokio::time::timeout(timeout, handshake).await {
-                Ok(Ok(connection)) => return Some(connection),
-                Ok(Err(refusal)) => refusal,
-                Err(_) => format!("no TLS handshake within {timeout:?}"),
+            let handshake = ticket.handshake(stream, config, timeout).await;
+            let admitted = match handshake {
+                Ok(stream) => admit(stream, peer, ticket, &identity, &nodes),
+                Err(error) if is_eviction(&error) => return None,
+                Err(error) => Err(error.to_string()),
             };
-            tracing::warn!(%peer, reason = refusal, "connection refused");
-            None
+            admitted
+                .inspect_err(|reason| tracing::warn!(%peer, reason, "connection refused"))
+                .ok()
         });
     }
 }
 
-async fn handshake(
-    stream: BoxStream,
+/// Identifies the peer of a finished handshake, and moves a node's connection from the pool to its quota.
+fn admit(
+    stream: TlsStream<BoxStream>,
     peer: SocketAddr,
-    acceptor: TlsAcceptor,
+    ticket: Ticket,
     identity: &Identity,
-    places: &Places,
+    nodes: &Quota,
 ) -> Result<Connection, String> {
-    let stream = acceptor
-        .accept(stream)
-        .await
-        .map_err(|error| error.to_string())?;
     let certificate = stream
         .get_ref()
         .1
@@ -276,15 +248,33 @@ async fn handshake(
         }
         None => Caller::Anonymous,
     };
-    let place = places.take(caller.peer().map(|peer| peer.node_id.as_str()))?;
+    let (slot, anonymous) = match caller.peer() {
+        Some(PeerIdentity { node_id, .. }) => {
+            let permit = nodes.acquire(node_id.as_str());
+            let permit = permit.map_err(|_| format!("node {node_id} has too many connections"))?;
+            ticket.authenticated();
+            let _permit = Arc::new(permit);
+            (Slot::Node { _permit }, None)
+        }
+        None => {
+            let anonymous = Anonymous {
+                evicted: Box::pin(ticket.evicted()),
+                ticket: Arc::new(ticket),
+                received: 0,
+            };
+            let slot = Slot::Anonymous(Arc::downgrade(&anonymous.ticket));
+            (slot, Some(anonymous))
+        }
+    };
     Ok(Connection {
         stream: Either::Tls(Box::new(stream)),
         info: ConnectionInfo {
             person: None,
             caller,
             remote_addr: Some(peer),
-            _place: Some(Arc::new(place)),
+            _place: Some(slot),
         },
+        anonymous,
     })
 }
 
@@ -352,6 +342,7 @@ impl LocalListener {
                         let connection = Connection {
                             info: ConnectionInfo::local(Arc::new(Person::at(&stream))),
                             stream: Either::Unix(stream),
+                            anonymous: None,
                         };
                         return Some((Ok(connection), unix));
                     }
@@ -370,6 +361,15 @@ impl LocalListener {
 pub struct Connection {
     stream: Either,
     info: ConnectionInfo,
+    anonymous: Option<Anonymous>,
+}
+
+/// The bounds of a TLS connection without a client certificate.
+#[derive(Debug)]
+struct Anonymous {
+    ticket: Arc<Ticket>,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    received: usize,
 }
 
 #[derive(Debug)]
@@ -383,6 +383,20 @@ impl Connection {
     #[must_use]
     pub fn info(&self) -> &ConnectionInfo {
         &self.info
+    }
+
+    /// Fails once a connection without a certificate is evicted or has sent too much, and wakes `cx` at its eviction.
+    fn check_bounds(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Some(anonymous) = &mut self.anonymous else {
+            return Ok(());
+        };
+        if anonymous.received > ANONYMOUS_BYTES_MAX {
+            return Err(io::Error::other("too much data without a certificate"));
+        }
+        match anonymous.evicted.as_mut().poll(cx) {
+            Poll::Ready(()) => Err(eviction()),
+            Poll::Pending => Ok(()),
+        }
     }
 
     /// A manager has made it for what must not wait behind other work.
@@ -437,10 +451,16 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.stream {
+        self.check_bounds(cx)?;
+        let before = buf.filled().len();
+        let read = match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
             Either::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
+        };
+        if let Some(anonymous) = &mut self.anonymous {
+            anonymous.received += buf.filled().len() - before;
         }
+        read
     }
 }
 
@@ -450,6 +470,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_bounds(cx)?;
         match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
             Either::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
@@ -457,6 +478,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_bounds(cx)?;
         match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_flush(cx),
             Either::Unix(stream) => Pin::new(stream).poll_flush(cx),
@@ -464,6 +486,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_bounds(cx)?;
         match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
             Either::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
@@ -475,6 +498,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_bounds(cx)?;
         match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
             Either::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),

@@ -20,6 +20,7 @@ use swarm_proto::v1::{
     LivenessReport, NodeAvailability, NodeRole,
 };
 use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -215,29 +216,64 @@ async fn without_a_certificate_only_the_ca_answers() {
     assert_eq!(refusal.code(), Code::Unauthenticated);
 }
 
+/// A finished TLS handshake without a client certificate.
+async fn anonymous_stream(manager: &Manager) -> tokio_rustls::client::TlsStream<TcpStream> {
+    let config = finish_client(client_of(&manager.root).with_no_client_auth());
+    let tcp = TcpStream::connect(&manager.addr).await.unwrap();
+    let name = swarm_proto::defaults::ROLE_MANAGER.try_into().unwrap();
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+    connector.connect(name, tcp).await.unwrap()
+}
+
 #[tokio::test]
-async fn too_many_connections_without_a_certificate_are_refused() {
+async fn the_oldest_connection_without_a_certificate_makes_room() {
     let limits = Limits {
-        anonymous: 1,
+        unauthenticated: 1,
         ..Limits::default()
     };
     let manager = manager_with(limits, AuthorizeLayer::new(), NodeRole::Manager).await;
-    let token = JoinToken::generate(&manager.root.digest());
-    let config = client_of(&manager.root).with_no_client_auth();
-    let config = Arc::new(finish_client(config));
-    let held = connect_lazy(Tcp::shared(), &manager.addr, CALLS, move || {
-        Arc::clone(&config)
-    })
-    .unwrap();
-    let mut held = CaClient::new(held);
-    held.get_root_ca(GetRootCaRequest {}).await.unwrap();
+    let member = identity(&manager.root, "n2", NodeRole::Manager);
+    let mut member = LivenessClient::new(member.channel(&manager.addr).unwrap());
+    member.report(LivenessReport::default()).await.unwrap();
+    let mut idle = anonymous_stream(&manager).await;
 
+    let token = JoinToken::generate(&manager.root.digest());
+    let mut newer = anonymous_stream(&manager).await;
+    let mut received = Vec::new();
+    let closed = tokio::time::timeout(Duration::from_secs(8), idle.read_to_end(&mut received));
+    assert!(closed.await.is_ok(), "closed before any probe is due");
+    assert!(newer.read(&mut [0; 1]).await.is_ok_and(|read| read == 1));
+    drop(newer);
     fetch_root(&Tcp::shared(), &manager.addr, &token)
         .await
-        .unwrap_err();
-    let member = identity(&manager.root, "n2", NodeRole::Manager);
-    report(&member, &manager.addr).await.unwrap();
-    held.get_root_ca(GetRootCaRequest {}).await.unwrap();
+        .unwrap();
+    member.report(LivenessReport::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_connection_without_a_certificate_is_bounded_in_requests_and_bytes() {
+    let manager = manager().await;
+    let client = || {
+        let config = Arc::new(finish_client(
+            client_of(&manager.root).with_no_client_auth(),
+        ));
+        let config = move || Arc::clone(&config);
+        CaClient::new(connect_lazy(Tcp::shared(), &manager.addr, CALLS, config).unwrap())
+    };
+    let many = client();
+    let many = (0..100).map(|_| {
+        let mut client = many.clone();
+        async move { client.get_root_ca(GetRootCaRequest {}).await }
+    });
+    let responses = futures::future::join_all(many).await;
+    assert!(responses.iter().any(Result::is_err));
+    let large = IssueCertificateRequest {
+        csr_pem: vec![b'a'; 1 << 20].into(),
+        ..IssueCertificateRequest::default()
+    };
+    client().issue_certificate(large).await.unwrap_err();
+    assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
+    client().get_root_ca(GetRootCaRequest {}).await.unwrap();
 }
 
 #[tokio::test]
@@ -310,7 +346,7 @@ async fn half_open_handshakes_are_dropped_and_hold_up_nobody() {
     let addr: SocketAddr = manager.addr.parse().unwrap();
     let mut silent = Vec::new();
     for _ in 0..20 {
-        silent.push(tokio::net::TcpStream::connect(addr).await.unwrap());
+        silent.push(TcpStream::connect(addr).await.unwrap());
     }
     let member = identity(&manager.root, "n2", NodeRole::Manager);
     report(&member, &manager.addr).await.unwrap();
