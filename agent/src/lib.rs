@@ -16,6 +16,7 @@ pub mod locked;
 pub mod meter;
 pub mod network;
 pub mod owner;
+mod panics;
 mod process;
 pub mod relay;
 pub mod runtime;

@@ -446,32 +446,58 @@ fn of_a_service_that_crashes_the_last_one_that_ran_is_meant() {
 }
 
 #[tokio::test]
-async fn a_loop_that_panics_begins_again_where_the_task_is() {
+async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     let rig = Rig::new().await;
-    // Before there is a container, when it is started, and when it is taken away.
-    for call in ["pull nginx", "create a", "start a", "stop a", "remove a"] {
-        rig.runtime.change(|state| {
-            state.panics.insert(call.to_owned(), 1);
-        });
-    }
-    rig.manager.offer(1, vec![network(), one("a", 1)]);
+    // Before there is a container, at its start, at its stop (also when the agent tries again), and at its removal.
+    let panics = [
+        ("create a", u32::MAX),
+        ("start b", u32::MAX),
+        ("stop c", 2),
+        ("remove c", 1),
+    ];
+    let panics = panics.map(|(call, times)| (call.to_owned(), times));
+    rig.runtime.change(|state| state.panics.extend(panics));
+    let tasks = vec![
+        network(),
+        one("a", 1),
+        one("b", 2),
+        one("c", 3),
+        one("d", 4),
+    ];
+    rig.manager.offer(1, tasks);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
-    assert_eq!(rig.runtime.state().starts["a"], 1);
-    let stop = set(AssignmentsType::Incremental, 1, 2, vec![shut("a", 1)]);
+    let running = |h: &Heard| h.is("c", TaskState::Running) && h.is("d", TaskState::Running);
+    rig.manager.heard(running).await;
+    let stop = set(AssignmentsType::Incremental, 1, 2, vec![shut("c", 3)]);
     rig.manager.send(FromManager::Assignments(stop)).await;
-    rig.manager.heard(|h| h.is("a", TaskState::Shutdown)).await;
+    for id in ["a", "b", "c"] {
+        let heard = rig.manager.heard(|h| h.is(id, TaskState::Failed)).await;
+        let status = heard.last(id).unwrap();
+        assert!(status.err.contains("a bug, on purpose"), "{status:?}");
+        assert_eq!(status.reason.as_ref().unwrap().code, "internal-error");
+        assert!(!rig.dataplane.state().sandboxes.contains_key(id));
+    }
+    let state = |id: &str| rig.runtime.state().containers[id].state.clone();
+    assert!(matches!(state("c"), ContainerState::Exited(_)));
+
+    let gone = ["a", "b", "c"].map(|id| Change::RemoveTask(id.to_owned()));
+    let gone = set(AssignmentsType::Incremental, 2, 3, gone.into());
+    rig.manager.send(FromManager::Assignments(gone)).await;
+    rig.runtime.wait_for(|s| s.containers.len() == 1).await;
+    assert!(matches!(state("d"), ContainerState::Running { .. }));
+    assert_eq!(rig.runtime.state().starts["d"], 1);
+    let heard = rig.manager.heard(|h| h.is("d", TaskState::Running)).await;
+    assert!(heard.last("d").unwrap().healthy);
+
     let gone = vec![
-        Change::RemoveTask("a".to_owned()),
+        Change::RemoveTask("d".to_owned()),
         Change::RemoveNetwork("net".to_owned()),
     ];
-    let gone = set(AssignmentsType::Incremental, 2, 3, gone);
+    let gone = set(AssignmentsType::Incremental, 3, 4, gone);
     rig.manager.send(FromManager::Assignments(gone)).await;
-    rig.runtime.wait_for(|s| s.containers.is_empty()).await;
     rig.dataplane.wait_for(|s| s.networks.is_empty()).await;
-    // Not only the task: nothing waits for the image that the loop held.
+    // Nothing holds the image any more.
     rig.runtime.wait_for(|s| s.images.is_empty()).await;
-    assert!(rig.runtime.state().panics.values().all(|left| *left == 0));
     agent.stop().await;
 }
 

@@ -11,6 +11,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use swarm_proto::ContainerId;
+use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{Container, ContainerEndpoint, ContainerNetworking};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -28,7 +29,8 @@ use super::sandbox::{forget, owner};
 use super::shared::Shared;
 use super::steps;
 use crate::owner::Owner;
-use crate::tasks::driver::watch_exit;
+use crate::panics::{caught, stop_container};
+use crate::tasks::driver::{pause, watch_exit};
 use crate::timing::FINISH_MAX;
 
 /// Requests to one container that wait to be taken in. Who comes later waits to ask.
@@ -95,7 +97,50 @@ pub(crate) fn begin(shared: &Arc<Shared>, machine: Machine, first: Vec<Action>) 
 }
 
 impl Driver {
-    async fn run(mut self, mut inbox: mpsc::Receiver<Asked>, first: Vec<Action>) {
+    /// Drives the container. A panic ends it with a reason, and the loop goes on, so that it can be started or removed.
+    async fn run(mut self, mut inbox: mpsc::Receiver<Asked>, mut first: Vec<Action>) {
+        let mut panics = 0;
+        while let Err(reason) = caught(self.drive(&mut inbox, first)).await {
+            tracing::error!(reason, "the container's loop has panicked");
+            let Some(next) = self.fail(ContainerError::failed(reason), panics).await else {
+                return;
+            };
+            first = next;
+            panics += 1;
+        }
+    }
+
+    /// Cleans up after a panic and returns the next steps. `None` if the container is gone or the process stops.
+    async fn fail(&mut self, error: ContainerError, earlier_panics: u32) -> Option<Vec<Action>> {
+        self.steps.clear();
+        self.alive.cancel();
+        for (_, waiting) in std::mem::take(&mut self.asked).into_values() {
+            let _ = waiting.send(Err(error.clone()));
+        }
+        if self.machine.is_gone() {
+            self.shared.roster.remove(&self.id);
+            return None;
+        }
+        let shared = self.shared.clone();
+        if !pause(earlier_panics, &shared.cancel).await {
+            return None;
+        }
+        let exit =
+            stop_container(&*shared.runtime, &self.owner, STOP_GRACE, &shared.cancel).await?;
+        if let Err(reason) = caught(steps::release(&shared, &self.owner, &self.id)).await {
+            tracing::error!(
+                reason,
+                "the container's sandbox and volumes are not released"
+            );
+        }
+        forget(self.machine.networking_mut());
+        let (container, now) = (self.machine.container().clone(), SystemTime::now().into());
+        let (machine, actions) = Machine::after_panic(container, exit, error, now);
+        self.machine = machine;
+        Some(actions)
+    }
+
+    async fn drive(&mut self, inbox: &mut mpsc::Receiver<Asked>, first: Vec<Action>) {
         let cancel = self.shared.cancel.clone();
         self.settle(first).await;
         while !self.machine.is_gone() {

@@ -283,6 +283,36 @@ impl Machine {
         (machine, actions)
     }
 
+    /// A container whose loop has panicked, once it is stopped and released, and the first steps. It ends as after a crash
+    /// or a failed start, with `error` as the reason.
+    pub fn after_panic(
+        container: Container,
+        exit: Option<Exit>,
+        error: ContainerError,
+        now: Timestamp,
+    ) -> (Self, Vec<Action>) {
+        let mut machine = Self::new(container);
+        let mut actions = Vec::new();
+        machine.progress_mut().error = error.to_string();
+        match machine.phase() {
+            ContainerPhase::Removing | ContainerPhase::Dead => {
+                machine.progress_mut().set_phase(ContainerPhase::Dead);
+            }
+            ContainerPhase::Running | ContainerPhase::Paused => {
+                let exit = exit.unwrap_or(Exit {
+                    code: UNSEEN_EXIT,
+                    oom_killed: false,
+                });
+                let ran = Duration::ZERO;
+                machine.progress_mut().finished_at = Some(now);
+                machine.busy = Some(Busy::Releasing { exit, ran });
+                machine.released(&mut actions);
+            }
+            _ => machine.start_failed(0, error, &mut actions),
+        }
+        (machine, actions)
+    }
+
     /// The record as it is to be on disk.
     pub fn container(&self) -> &Container {
         &self.container

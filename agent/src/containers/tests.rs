@@ -537,3 +537,44 @@ async fn a_volume_that_is_there_is_not_made_again() {
     containers.close().await;
     assert_eq!(host.open().await.volumes().len(), 2);
 }
+
+#[tokio::test]
+async fn a_panic_ends_its_container_with_the_reason_and_no_other() {
+    let host = Host::new();
+    let containers = host.open().await;
+    containers.create(named("other")).await.unwrap();
+    containers.start("other").await.unwrap();
+    let web = containers.create(named("web")).await.unwrap();
+    let panics_at = |call: &str| {
+        let call = format!("{call} {}", web.owner);
+        host.runtime.change(|state| {
+            state.panics.insert(call, 1);
+        });
+    };
+    let has_failed = async |expected: ContainerPhase| {
+        // The loop takes this request after its cleanup.
+        let stopped = containers.stop("web", StopOptions::default()).await;
+        assert_eq!(stopped, Ok(false));
+        let view = containers.find("web").unwrap();
+        let error = &view.container.progress.as_ref().unwrap().error;
+        assert!(error.contains("a bug, on purpose"), "{error}");
+        assert_eq!(view.phase(), expected);
+        assert_eq!(host.dataplane.look(|state| state.sandboxes.len()), 1);
+    };
+
+    panics_at("start");
+    let error = containers.start("web").await.unwrap_err();
+    assert!(error.to_string().contains("a bug, on purpose"), "{error}");
+    has_failed(ContainerPhase::Created).await;
+
+    assert_eq!(containers.start("web").await, Ok(true));
+    let ended = containers.wait("web", WaitUntil::NextExit).unwrap();
+    panics_at("stop");
+    let stopped = containers.stop("web", StopOptions::default()).await;
+    assert!(stopped.is_err());
+    assert_eq!(ended.await.code, 143);
+    has_failed(ContainerPhase::Exited).await;
+
+    containers.remove("web", Remove::default()).await.unwrap();
+    assert_eq!(phase(&containers, "other"), ContainerPhase::Running);
+}

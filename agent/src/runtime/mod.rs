@@ -12,6 +12,7 @@ pub mod fake;
 mod files;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod http;
 mod images;
 mod limits;
 mod listens;

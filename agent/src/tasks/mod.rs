@@ -4,5 +4,6 @@ pub(crate) mod board;
 pub(crate) mod driver;
 pub(crate) mod health;
 pub mod machine;
+mod recovery;
 pub mod spec;
 pub(crate) mod supervisor;

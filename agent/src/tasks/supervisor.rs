@@ -6,10 +6,8 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use futures::FutureExt as _;
 use swarm_proto::TaskId;
 use swarm_proto::defaults::DATA_PATH_PORT;
 use swarm_proto::names::is_attachment;
@@ -20,8 +18,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::driver::{Deps, Wanted, drive, pause};
+use super::driver::{Deps, Wanted};
 use super::machine::{Machine, Wish};
+use super::recovery::drive_or_fail;
 use crate::assignments::held::{AssignmentSet, Held, Plan, SetError, apply, networks_of};
 use crate::assignments::store::{LocalState, TaskRecord, WriteBatch};
 use crate::assignments::tables::Goal;
@@ -233,7 +232,7 @@ impl Runner {
         let cancel = self.cancel.clone();
         self.actors.insert(id.clone(), wanted);
         let task = async move {
-            let gone = keep_driving(&deps, &id, machine, watch, cancel).await;
+            let gone = drive_or_fail(&deps, &id, machine, watch, cancel).await;
             (id, gone)
         };
         self.loops.spawn(task.instrument(span));
@@ -354,54 +353,6 @@ impl Runner {
             Err(error) => tracing::error!(%error, "the managers' addresses are not saved"),
         }
     }
-}
-
-/// Drives a task until it is gone (true) or the agent stops (false). A panic is a bug, but one
-/// task's bug: its loop begins again from what is there, as after a restart of the agent.
-async fn keep_driving(
-    deps: &Arc<Deps>,
-    id: &TaskId,
-    mut machine: Machine,
-    wanted: watch::Receiver<Wanted>,
-    cancel: CancellationToken,
-) -> bool {
-    let mut panics = 0;
-    loop {
-        let driven = drive(deps.clone(), machine, wanted.clone(), cancel.clone());
-        // Nothing of the loop's own is used after a panic; what it shares has no half-made states.
-        if let Ok(gone) = AssertUnwindSafe(driven).catch_unwind().await {
-            return gone;
-        }
-        panics += 1;
-        tracing::error!(panics, "the task's loop has panicked and begins again");
-        machine = loop {
-            if !pause(panics, &cancel).await {
-                return false;
-            }
-            match deps.runtime.list().await {
-                Ok(containers) => break found_again(deps, id, &wanted.borrow(), containers),
-                Err(error) => tracing::warn!(%error, "cannot ask for the task's container"),
-            }
-        };
-    }
-}
-
-/// A task as a loop left it that has panicked.
-fn found_again(deps: &Deps, id: &TaskId, wanted: &Wanted, containers: Vec<Container>) -> Machine {
-    let status = deps.board.status(id);
-    let owner = Owner::Task(id.clone());
-    let container = containers
-        .into_iter()
-        .find(|container| container.owner == owner)
-        .map(|container| container.state);
-    // Without a container, the status says whether there was one; with it, the container does.
-    let started = container.is_none()
-        && status
-            .as_ref()
-            .is_some_and(|status| status.state >= TaskState::Starting as i32);
-    let record = TaskRecord { status, started };
-    let wish = Wish::of(&wanted.task, wanted.removed);
-    Machine::new(id.clone(), wish, &record, container)
 }
 
 /// What the managers know of a task that this node has no record of: after the loss of the local

@@ -22,13 +22,13 @@ pub fn run_in<T: Send>(
     inside: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
     std::thread::scope(|scope| {
-        scope
-            .spawn(move || {
+        std::thread::Builder::new()
+            .spawn_scoped(scope, move || {
                 if let Some(netns) = netns {
                     setns(netns, CloneFlags::CLONE_NEWNET)?;
                 }
                 inside()
-            })
+            })?
             .join()
             .unwrap_or_else(|_| Err(io::Error::other("a thread in a namespace panicked")))
     })

@@ -19,19 +19,19 @@ use reqwest::header::{
     ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, LOCATION, RANGE,
     WWW_AUTHENTICATE,
 };
-use reqwest::{Client, RequestBuilder, Response, StatusCode, Url, redirect};
+use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode, Url, redirect};
 use serde::Deserialize;
 use swarm_proto::errors::chain;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
+use crate::runtime::http::HttpClient;
 use crate::timing::REGISTRY_CONNECT_MAX;
 
 /// Manifests and configurations, as containerd limits them.
 pub(crate) const MANIFEST_MAX: usize = 4 << 20;
 /// Tokens, and what a registry says of an error.
 const ANSWER_MAX: usize = 256 << 10;
-const NO_ROOTS: &str = "this machine has no root certificates to check registries with TLS by: install the package ca-certificates";
 const REDIRECTS_MAX: usize = 5;
 /// Bytes in a second that a registry takes at least.
 const SLOWEST: u64 = 128 << 10;
@@ -60,19 +60,14 @@ pub(crate) enum RegistryError {
 /// The ways to all registries. Cheap to clone; connections are shared.
 #[derive(Clone, Debug)]
 pub(crate) struct Registries {
-    web: Arc<Mutex<Web>>,
+    http: Arc<HttpClient>,
+    /// The client that was built at start-up.
+    first: Client,
     insecure: Arc<[String]>,
     /// Where images of the default registry are looked for first: "http://host:port".
     mirrors: Arc<[String]>,
     /// For a whole small answer, and for the first byte of a large one.
     patience: Duration,
-}
-
-#[derive(Debug)]
-struct Web {
-    http: Client,
-    /// Whether this machine has root certificates. Without, only registries without TLS can be spoken to.
-    roots: bool,
 }
 
 /// One image at its registry, with the credentials of one pull.
@@ -107,16 +102,11 @@ impl Registries {
         mirrors: Vec<String>,
         patience: Duration,
     ) -> Result<Self, RegistryError> {
-        let web = match client(true) {
-            Ok(http) => Web { http, roots: true },
-            Err(error) => {
-                tracing::warn!(reason = chain(&error), "{NO_ROOTS}");
-                let http = client(false).map_err(|err| RegistryError::Unusable(chain(&err)))?;
-                Web { http, roots: false }
-            }
-        };
+        let http = Arc::new(HttpClient::new(configure));
+        let first = http.get().map_err(RegistryError::Unusable)?;
         Ok(Self {
-            web: Arc::new(Mutex::new(web)),
+            http,
+            first,
             insecure: insecure.into(),
             mirrors: mirrors.into(),
             patience,
@@ -125,22 +115,11 @@ impl Registries {
 
     /// The roots may have been installed since the last time.
     fn http(&self) -> Client {
-        let mut web = self.web.lock();
-        if !web.roots
-            && let Ok(http) = client(true)
-        {
-            *web = Web { http, roots: true };
-        }
-        web.http.clone()
+        self.http.get().unwrap_or_else(|_| self.first.clone())
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> RegistryError {
-        let reason = chain(error);
-        let tls = error.url().is_none_or(|url| url.scheme() == "https");
-        RegistryError::Unreachable(match tls && !self.web.lock().roots {
-            true => format!("{reason} ({NO_ROOTS})"),
-            false => reason,
-        })
+        RegistryError::Unreachable(self.http.explain(error, chain(error)))
     }
 
     pub fn repository<'a>(
@@ -185,8 +164,7 @@ impl Registries {
     }
 }
 
-/// `roots`: those of this machine, or none at all.
-fn client(roots: bool) -> reqwest::Result<Client> {
+fn configure(builder: ClientBuilder) -> ClientBuilder {
     let follow = redirect::Policy::custom(|attempt| {
         let downgrade = attempt
             .previous()
@@ -200,14 +178,9 @@ fn client(roots: bool) -> reqwest::Result<Client> {
             false => attempt.follow(),
         }
     });
-    let builder = Client::builder()
-        .user_agent(concat!("swarm/", env!("CARGO_PKG_VERSION")))
+    builder
         .connect_timeout(REGISTRY_CONNECT_MAX)
-        .redirect(follow);
-    match roots {
-        true => builder.build(),
-        false => builder.tls_certs_only([]).build(),
-    }
+        .redirect(follow)
 }
 
 /// Where something of an image is.

@@ -15,6 +15,8 @@ use crate::runtime::{ContainerConfig, RuntimeError};
 pub(super) const JOURNAL: &str = "/run/systemd/journal/socket";
 /// Characters of an ID as people see it.
 const SHORT: usize = 12;
+/// Bytes of an expanded tag, which is sent with every line.
+const TAG_MAX: usize = 4096;
 /// The label that says whose task a container is.
 const SERVICE: &str = "com.docker.swarm.service.name";
 
@@ -119,12 +121,21 @@ impl Sent {
     /// Docker's placeholders of tags: `{{.Name}}/{{.ID}}`.
     fn fill(&self, tag: &str, image_id: &str) -> Result<String, String> {
         let (mut filled, mut rest) = (String::new(), tag);
+        let mut push = |piece: &str| {
+            if filled.len() + piece.len() > TAG_MAX {
+                return Err(format!(
+                    "tag: it expands to more than {TAG_MAX} bytes: use a shorter one"
+                ));
+            }
+            filled.push_str(piece);
+            Ok(())
+        };
         while let Some((before, action)) = rest.split_once("{{") {
             let (field, after) = action
                 .split_once("}}")
                 .ok_or("tag: a placeholder that begins with {{ has no }}")?;
-            filled.push_str(before);
-            filled.push_str(match field.trim() {
+            push(before)?;
+            push(match field.trim() {
                 ".ID" => self.short_id(),
                 ".FullID" => &self.id,
                 ".Name" => &self.name,
@@ -137,10 +148,10 @@ impl Sent {
                         "tag: there is no {other}: there are .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName and .DaemonName"
                     ));
                 }
-            });
+            })?;
             rest = after;
         }
-        filled.push_str(rest);
+        push(rest)?;
         Ok(filled)
     }
 }

@@ -21,6 +21,7 @@ use super::file::Position;
 use super::follow::{Follower, Start};
 use super::sent::Sent;
 use crate::owner::Owner;
+use crate::panics::caught;
 use crate::runtime::{LogLine, RuntimeError};
 use crate::timing::{RECEIVER_AWAY_MAX, RECEIVER_MAX, RETRY, RETRY_MAX};
 
@@ -102,26 +103,40 @@ impl Senders {
     pub fn begin(&self, owner: &Owner, dir: PathBuf, sent: Sent) {
         let mut senders = self.0.lock();
         senders.retain(|_, sender| !sender.is_finished());
-        let to = sent.driver().destination();
         // It was checked before the container was made.
-        let Some(mut receiver) = to.ok().and_then(|to| Receiver::new(to, &sent)) else {
+        let destination = sent.driver().destination().ok();
+        let Some(to) = destination.filter(|to| *to != Destination::Files) else {
             return;
         };
         // One that still has lines of the last start to send: this one goes on with them.
         drop(senders.remove(owner.as_str()));
         let sender = tokio::spawn(async move {
-            let mut wait = RETRY;
-            while let Err(reason) = follow_and_send(&dir, &sent, &mut receiver).await {
-                let (container, driver) = (&sent.name, &sent.driver);
-                tracing::warn!(container, driver, reason, "lines of a log are not sent");
-                if !dir.exists() {
-                    return;
+            let attempt = || async {
+                match Receiver::new(to.clone(), &sent) {
+                    Some(mut receiver) => follow_and_send(&dir, &sent, &mut receiver).await,
+                    None => Ok(()),
                 }
-                tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(RETRY_MAX);
-            }
+            };
+            keep_sending(&dir, &sent, attempt).await;
         });
         senders.insert(owner.to_string(), AbortOnDropHandle::new(sender));
+    }
+}
+
+/// Repeats `attempt` after an error or a panic, until it succeeds or the container is removed.
+async fn keep_sending<F>(dir: &Path, sent: &Sent, attempt: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), String>>,
+{
+    let mut wait = RETRY;
+    while let Ok(Err(reason)) | Err(reason) = caught(attempt()).await {
+        let (container, driver) = (&sent.name, &sent.driver);
+        tracing::warn!(container, driver, reason, "lines of a log are not sent");
+        if !dir.exists() {
+            return;
+        }
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(RETRY_MAX);
     }
 }
 

@@ -2,16 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use reqwest::StatusCode;
+use reqwest::{ClientBuilder, StatusCode, redirect};
 use serde_json::{Value, json};
 use swarm_proto::log_driver::Otlp;
 
 use super::{SendError, Sent, text};
 use crate::runtime::LogLine;
+use crate::runtime::http::HttpClient;
+
+const REDIRECTS_MAX: usize = 5;
+
+/// Shared by all containers.
+static CLIENT: HttpClient = HttpClient::new(configure);
+
+/// Follows redirects within the endpoint's origin only: that is the address the user was allowed to name.
+fn configure(builder: ClientBuilder) -> ClientBuilder {
+    builder.redirect(redirect::Policy::custom(|attempt| {
+        let origin = attempt.previous().first().map(reqwest::Url::origin);
+        match origin == Some(attempt.url().origin()) && attempt.previous().len() <= REDIRECTS_MAX {
+            true => attempt.follow(),
+            false => attempt.stop(),
+        }
+    }))
+}
 
 pub(super) struct Collector {
     to: Otlp,
-    client: reqwest::Client,
     /// What is said of the container with each request.
     resource: Value,
 }
@@ -21,7 +37,6 @@ impl Collector {
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         Self {
             to,
-            client: reqwest::Client::new(),
             resource: resource(sent, &hostname.to_string_lossy()),
         }
     }
@@ -33,7 +48,8 @@ impl Collector {
             "scopeLogs": [{"scope": {"name": "swarm"}, "logRecords": records}],
         }]});
         let url = format!("{}/v1/logs", self.to.endpoint);
-        let mut request = (self.client.post(&url))
+        let client = CLIENT.get().map_err(SendError::Away)?;
+        let mut request = (client.post(&url))
             .header("Content-Type", "application/json")
             .body(body.to_string());
         for (name, value) in &self.to.headers {
@@ -43,14 +59,17 @@ impl Collector {
         let place = url
             .rsplit_once('@')
             .map_or(url.as_str(), |(_, place)| place);
-        let away = |err: reqwest::Error| SendError::Away(format!("{place}: {}", root(&err)));
-        let answer = request.send().await.map_err(away)?;
+        let away = |err: reqwest::Error| {
+            SendError::Away(CLIENT.explain(&err, format!("{place}: {}", root(&err))))
+        };
+        let mut answer = request.send().await.map_err(away)?;
         let status = answer.status();
         if status.is_success() {
             return Ok(());
         }
-        let said = answer.text().await.unwrap_or_default();
-        let said: String = said.chars().take(200).collect();
+        // One chunk only: the body may be endless.
+        let said = answer.chunk().await.ok().flatten().unwrap_or_default();
+        let said: String = String::from_utf8_lossy(&said).chars().take(200).collect();
         let reason = format!("{place} answers {status}: {said}");
         // The protocol says which answers are worth another attempt.
         Err(match status {

@@ -241,6 +241,34 @@ async fn a_collector_gets_what_it_was_too_busy_for() {
     );
 }
 
+#[tokio::test]
+async fn an_endless_error_body_is_not_read() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let mut container = Container::new();
+    container.says(&["1 F one"]);
+    container.ends();
+    let sending = tokio::spawn(container.sending(&[("otlp-endpoint", endpoint)], "otlp"));
+    let (mut stream, _) = within(listener.accept()).await.unwrap();
+    assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+    let response = b"HTTP/1.1 400 Bad\r\nContent-Length: 1000000000000\r\n\r\nno";
+    stream.write_all(response).await.unwrap();
+    within(sending).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_sender_that_panics_tries_again() {
+    let (container, attempts) = (Container::new(), std::cell::Cell::new(0));
+    let attempt = || async {
+        attempts.set(attempts.get() + 1);
+        assert!(attempts.get() > 1, "a bug, on purpose");
+        Ok(())
+    };
+    keep_sending(container.dir.path(), &Sent::default(), attempt).await;
+    assert_eq!(attempts.get(), 2);
+}
+
 #[test]
 fn what_is_said_of_a_container() {
     let config = |options: &[(&str, &str)]| {
@@ -283,6 +311,8 @@ fn what_is_said_of_a_container() {
     let filled = tag("{{.ImageName}}/{{ .Name }}/{{.ImageID}}").unwrap();
     assert_eq!(filled, "nginx/web.1.x/0123456789ab");
     assert!(tag("{{.Nam}}").unwrap_err().contains("there is no .Nam"));
+    let long = tag(&"{{.FullID}}".repeat(1000)).unwrap_err();
+    assert!(long.contains("more than 4096 bytes"), "{long}");
     let chosen = [("labels", "team,other"), ("env-regex", "^A.$")];
     let fields = sent(&chosen).unwrap().fields;
     assert_eq!(

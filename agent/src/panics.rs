@@ -1,0 +1,75 @@
+//! Confines a panic to the task, container or log sender whose loop it happened in.
+
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio_util::sync::CancellationToken;
+
+use crate::owner::Owner;
+use crate::runtime::{ContainerState, Exit, Runtime};
+use crate::tasks::driver::pause;
+use crate::timing::KILL_MAX;
+
+/// Characters of a panic's message that are reported.
+const MESSAGE_MAX: usize = 500;
+
+/// Runs `work` and turns a panic into a reason for the user.
+///
+/// What `work` shares with other loops must have no half-updated states.
+pub(crate) async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
+    let done = AssertUnwindSafe(work).catch_unwind().await;
+    done.map_err(|payload| {
+        let message = (payload.downcast_ref::<&str>().copied())
+            .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+        let message = message.unwrap_or("no message").chars();
+        let message: String = message.take(MESSAGE_MAX).collect();
+        format!("internal error in swarmd: {message}; this is a bug, see the node's log")
+    })
+}
+
+/// Repeats a cleanup step, which gets the number of the attempt, until it neither fails nor panics. `None` if `cancel` fires.
+pub(crate) async fn retried<T, F>(
+    what: &str,
+    cancel: &CancellationToken,
+    step: impl Fn(u32) -> F,
+) -> Option<T>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let mut attempt = 0;
+    while pause(attempt, cancel).await {
+        match cancel.run_until_cancelled(caught(step(attempt))).await? {
+            Ok(Ok(done)) => return Some(done),
+            Ok(Err(error)) | Err(error) => tracing::warn!(error, "cannot {what}, trying again"),
+        }
+        attempt += 1;
+    }
+    None
+}
+
+/// Stops the container of a loop that has panicked, and returns its exit unless it never ran. `None` if `cancel` fires.
+pub(crate) async fn stop_container(
+    runtime: &dyn Runtime,
+    owner: &Owner,
+    grace: Duration,
+    cancel: &CancellationToken,
+) -> Option<Option<Exit>> {
+    let stop = |attempt: u32| async move {
+        let containers = runtime.list().await.map_err(|error| error.to_string())?;
+        let found = containers.into_iter().find(|found| found.owner == *owner);
+        match found.map(|found| found.state) {
+            None | Some(ContainerState::Created) => Ok(None),
+            Some(ContainerState::Exited(exit)) => Ok(Some(exit)),
+            Some(ContainerState::Running { .. }) => {
+                // The graceful stop may be what panics.
+                let grace = if attempt == 0 { grace } else { Duration::ZERO };
+                let limit = grace.saturating_add(KILL_MAX);
+                let stopped = tokio::time::timeout(limit, runtime.stop(owner, grace)).await;
+                let stopped = stopped.map_err(|_| "it is still there after SIGKILL".to_owned())?;
+                stopped.map(Some).map_err(|error| error.to_string())
+            }
+        }
+    };
+    retried("stop the container", cancel, stop).await
+}

@@ -1,0 +1,115 @@
+//! Fails a task whose loop has panicked.
+//!
+//! Uses neither the machine nor the driver for that, since either may panic again. The order is theirs: container stopped,
+//! sandbox removed, terminal status saved and reported.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use swarm_proto::TaskId;
+use swarm_proto::task_state::is_terminal;
+use swarm_proto::v1::{ContainerStatus, Reason, Task, TaskState, TaskStatus};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::driver::{Deps, Wanted, drive, pause};
+use super::machine::{Machine, Wish};
+use super::spec::stop_grace;
+use crate::assignments::store::{TaskRecord, WriteBatch};
+use crate::owner::Owner;
+use crate::panics::{caught, retried, stop_container};
+use crate::runtime::ContainerState;
+
+/// Drives a task until it is gone (true) or the agent stops (false). After a panic the task is failed, and a new loop only
+/// removes what is left of it.
+pub(super) async fn drive_or_fail(
+    deps: &Arc<Deps>,
+    id: &TaskId,
+    mut machine: Machine,
+    wanted: watch::Receiver<Wanted>,
+    cancel: CancellationToken,
+) -> bool {
+    let mut panics = 0;
+    loop {
+        let initial = machine.status().clone();
+        let driven = drive(deps.clone(), machine, wanted.clone(), cancel.clone());
+        let reason = match caught(driven).await {
+            Ok(gone) => return gone,
+            Err(reason) => reason,
+        };
+        tracing::error!(reason, "the task's loop has panicked");
+        if !pause(panics, &cancel).await {
+            return false;
+        }
+        panics += 1;
+        let shown = deps.board.status(id);
+        let mut status = shown
+            .filter(|shown| shown.state >= initial.state)
+            .unwrap_or(initial);
+        let Wanted { task, removed } = wanted.borrow().clone();
+        if !is_terminal(status.state()) {
+            match fail(deps, &task, status, reason, &cancel).await {
+                Some(failed) => status = failed,
+                None => return false,
+            }
+        }
+        let record = TaskRecord {
+            status: Some(status),
+            started: true,
+        };
+        // A half-made container is not listed, but must be removed with the task all the same.
+        let container = Some(ContainerState::Created);
+        machine = Machine::new(id.clone(), Wish::of(&task, removed), &record, container);
+    }
+}
+
+/// Ends the task and returns its terminal status. `None` if the agent stops first.
+async fn fail(
+    deps: &Deps,
+    task: &Task,
+    mut status: TaskStatus,
+    reason: String,
+    cancel: &CancellationToken,
+) -> Option<TaskStatus> {
+    let id = TaskId::from(&task.id);
+    status.healthy = false;
+    status.err = format!("task: {reason}");
+    status.reason = Some(Reason {
+        code: "internal-error".to_owned(),
+        object: format!("task {id}"),
+        message: status.err.clone(),
+        since: None,
+    });
+    // Reported at once: it takes the task out of load balancing, and the cleanup may take long.
+    status.timestamp = Some(SystemTime::now().into());
+    deps.reporter.push(&id, status.clone());
+
+    let owner = &Owner::Task(id.clone());
+    let exit = stop_container(&*deps.runtime, owner, stop_grace(task), cancel).await?;
+    let remove_sandbox = |_| async move {
+        let removed = deps.dataplane.remove_sandbox(owner).await;
+        removed.map_err(|error| error.to_string())
+    };
+    retried("remove the sandbox", cancel, remove_sandbox).await?;
+
+    status.set_state(TaskState::Failed);
+    status.timestamp = Some(SystemTime::now().into());
+    status.ports.clear();
+    status.container = exit.map(|exit| ContainerStatus {
+        container_id: id.to_string(),
+        pid: 0,
+        exit_code: exit.code,
+        oom_killed: exit.oom_killed,
+    });
+    let record = TaskRecord {
+        status: Some(status.clone()),
+        started: true,
+    };
+    let mut batch = WriteBatch::default();
+    batch.record(&id, &record);
+    if let Err(error) = deps.local.commit(batch).await {
+        tracing::error!(%error, "the task's failure is not saved");
+    }
+    deps.reporter.push(&id, status.clone());
+    Some(status)
+}
