@@ -170,6 +170,10 @@ fn unknown_flag(flag: &str, path: &[&str], similar: Option<String>) -> String {
 }
 
 #[cfg(test)]
+#[path = "compat_test.rs"]
+mod compat_test;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Command, OfCluster, service};

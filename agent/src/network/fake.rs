@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use swarm_proto::NetworkId;
-use swarm_proto::v1::{BridgeNetwork, IpamPool, Network};
+use swarm_proto::v1::{BridgeNetwork, Denial, IpamPool, Network};
 use tokio::sync::watch;
 
 use super::{Dataplane, Endpoint, NetworkError, NetworkView, Sandbox, SandboxSpec};
@@ -40,6 +40,8 @@ pub struct FakeDataplaneState {
     pub port_taken: Option<u32>,
     /// Every address that two sandboxes held at once.
     pub conflicts: Vec<String>,
+    /// Connections that network policies have denied.
+    pub denials: Vec<Denial>,
 }
 
 /// The fake.
@@ -144,6 +146,10 @@ impl FakeDataplaneState {
 
 #[async_trait::async_trait]
 impl Dataplane for FakeDataplane {
+    async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
+        Ok(self.look(|state| state.denials.clone()))
+    }
+
     async fn reconcile(&self, sandboxes: Vec<SandboxSpec>) -> Result<(), NetworkError> {
         self.begin("reconcile".to_owned()).await;
         self.change(|state| {

@@ -218,7 +218,7 @@ impl PersonalRuntime for FakeRuntime {
             pids_limit: 0,
             disks: Vec::new(),
             connections: 0,
-            links: [].into(),
+            links: [("eth0".to_owned(), Default::default())].into(),
         })
     }
 
