@@ -4,8 +4,10 @@ use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use swarm_proto::v1::control_client::ControlClient;
+use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
 
-use crate::lab::{Lab, LabConfig, REGISTRY, wait_until};
+use crate::lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 
 /// How long a cluster may take for anything that should take a second: the machine may be busy.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -150,6 +152,52 @@ impl Cluster {
             ],
         )
         .map(drop)
+    }
+
+    /// Sets the cluster's snapshot interval, which has no CLI flag, to each value in turn. Each takes one log entry.
+    ///
+    /// # Errors
+    /// The manager on `host` is unreachable, or an update fails.
+    pub fn set_snapshot_intervals(
+        &self,
+        host: &str,
+        intervals: impl IntoIterator<Item = u64>,
+    ) -> Result<()> {
+        let socket = host_dir(host).join("run/swarm.sock");
+        let connector = tower::service_fn(move |_| {
+            let socket = socket.clone();
+            async move {
+                let stream = tokio::net::UnixStream::connect(socket).await?;
+                std::io::Result::Ok(hyper_util::rt::TokioIo::new(stream))
+            }
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        runtime.block_on(async {
+            let endpoint = tonic::transport::Endpoint::from_static("http://localhost");
+            let mut control = ControlClient::new(endpoint.connect_with_connector(connector).await?);
+            let cluster = control.get_cluster(GetClusterRequest {}).await?;
+            let mut cluster = cluster.into_inner();
+            for interval in intervals {
+                let version = cluster.version();
+                let mut spec = cluster.spec.unwrap_or_default();
+                spec.snapshot_interval = Some(interval);
+                let spec = Some(spec);
+                let updated = control.update_cluster(UpdateClusterRequest { version, spec });
+                cluster = updated.await?.into_inner();
+            }
+            Ok(())
+        })
+    }
+
+    /// The name of the newest Raft snapshot file on `host`, which consists of its log index and term.
+    ///
+    /// # Errors
+    /// The host has no snapshot.
+    pub fn newest_snapshot(&self, host: &str) -> Result<String> {
+        let names = self.host_sh(host, "cd /var/lib/swarm/raft/snapshots && ls *.snapshot")?;
+        Ok(names.lines().last().unwrap_or_default().to_owned())
     }
 
     /// The host whose manager leads, as `asked` sees it.

@@ -1,15 +1,16 @@
-//! Replaces a cluster's programs by those of another build, node by node, while people use it. See `tests/upgrade`.
+//! Upgrades a cluster to another build, node by node, under load. See `tests/upgrade`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::Parser;
+use swarm_proto::level::LEVEL;
 use swarm_tests::cluster::{Cluster, PATIENCE, TaskLine, busybox, nginx};
-use swarm_tests::lab::{Lab, LabConfig};
+use swarm_tests::lab::{Lab, LabConfig, wait_until};
 use swarm_tests::load::{Fetcher, Writer, container_pid};
 
-/// Upgrades a cluster of three managers and a worker under load; fails if anybody notices.
+/// Upgrades a cluster of three managers and a worker under load; fails if a client notices.
 #[derive(Parser)]
 #[command(name = "tests/upgrade")]
 struct Args {
@@ -24,26 +25,48 @@ struct Args {
 const MANAGERS: [&str; 3] = ["h1", "h2", "h3"];
 const WORKER: &str = "h4";
 
+/// Log entries between snapshots while the test wants them, and while it wants none.
+const OFTEN: u64 = 200;
+const NEVER: u64 = 1_000_000;
+/// More log entries than a leader keeps: 2,000 before its last snapshot.
+const BEYOND_THE_LOG: u64 = 2_000 + 2 * OFTEN;
+
+/// The `probe` service: logs a line, and exits with status 0 on its stop signal only.
+const PROBE: &str = "trap 'exit 0' USR1; echo started; while :; do sleep 1000 & wait; done";
+/// Prints everything that confines a process.
+const CONFINEMENT: &str = "id; pwd; grep -E '^(Cap|Seccomp:|NoNewPrivs)' /proc/self/status";
+
 fn main() -> Result<()> {
     let args = Args::parse();
-    let mut config = LabConfig::new(4, MANAGERS.len())?;
-    config.bin_dir = args.from;
-    config.short_names = false;
+    let to = args.to.canonicalize()?;
+    let config = LabConfig {
+        hosts: 4,
+        managers: MANAGERS.len(),
+        bin_dir: args.from.canonicalize()?,
+        form: true,
+        short_names: false,
+    };
     let mut cluster = Cluster::of(Lab::up(&config)?);
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    let web = ["--network", "net", "--replicas", "4", &nginx()];
-    cluster.service("h1", "web", 4, &web)?;
-    cluster.client("h1", "client", WORKER, "net")?;
+    create_services(&cluster)?;
+    create_history(&cluster)?;
     let before = containers(&cluster)?;
+    let confined = confinement(&cluster, &before)?;
+
     let fetcher = Fetcher::start(&cluster, WORKER, "client.1", "http://web")?;
     let writer = Writer::start(&cluster, &MANAGERS);
     writer.wait_for(10)?;
     // The worker in the middle: for a while its manager is older, then newer than it is.
     for host in ["h1", WORKER, "h2", "h3"] {
-        cluster.upgrade(host, &args.to)?;
-        cluster.wait_ready(PATIENCE)?;
+        upgrade(&mut cluster, host, &to)?;
         writer.wait_for(10)?;
-        println!("{host} upgraded");
+        if host == "h1" {
+            catch_up_by_snapshot(&mut cluster, "h1")?;
+            println!("an upgraded follower installed the snapshot of an old leader");
+        } else if host == "h2" {
+            catch_up_by_snapshot(&mut cluster, "h3")?;
+            println!("an old follower installed the snapshot of an upgraded leader");
+            check_old_follower(&cluster, "h3")?;
+        }
     }
     let written = writer.stop()?;
     for host in MANAGERS {
@@ -54,26 +77,10 @@ fn main() -> Result<()> {
         bad == 0 && good > 100,
         "{good} requests were answered, {bad} failed: {why}"
     );
-    let after = containers(&cluster)?;
-    ensure!(
-        before == after,
-        "containers were replaced: {before:#?} {after:#?}"
-    );
-    // What the old build has made is used and changed by the new one.
-    for (task, _) in after.values() {
-        let said = cluster.sh(&task.node, &task.name, "echo entered")?;
-        ensure!(said == "entered\n", "exec in {}: {said}", task.name);
-        cluster.swarm(&task.node, &["logs", &task.name])?;
-    }
-    cluster.swarm("h2", &["service", "update", "--env-add", "NEW=1", "web"])?;
-    cluster.wait_running("h3", "web", 4)?;
-    cluster.service(
-        "h3",
-        "new",
-        4,
-        &["--mode", "global", &busybox(), "sleep", "1000000"],
-    )?;
-    cluster.swarm("h1", &["service", "rm", "web", "client", "new"])?;
+
+    check_old_containers(&cluster, &before, &confined)?;
+    check_new_features(&cluster)?;
+    remove_old_containers(&cluster, &before)?;
     println!(
         "{} writes kept, the longest time without one {:.2} s; {good} requests, none failed; no container restarted",
         written.services.len(),
@@ -82,14 +89,166 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// The tasks with the first process of each.
-fn containers(cluster: &Cluster) -> Result<BTreeMap<String, (TaskLine, String)>> {
+fn create_services(cluster: &Cluster) -> Result<()> {
+    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
+    // h1 and h3 are stopped for long enough to lose their tasks.
+    let placed = [
+        "--constraint=node.hostname!=h1",
+        "--constraint=node.hostname!=h3",
+    ];
+    let create = |name, count, args: &[&str]| {
+        cluster.service("h1", name, count, &[placed.as_slice(), args].concat())
+    };
+    create("web", 4, &["--network", "net", "--replicas", "4", &nginx()])?;
+    cluster.client("h1", "client", WORKER, "net")?;
+    let probe = [
+        "--user=1000",
+        "--workdir=/tmp",
+        "--stop-signal=USR1",
+        "--health-cmd=echo >>checks",
+        "--health-interval=2s",
+        &busybox(),
+        "sh",
+        "-c",
+        PROBE,
+    ];
+    create("probe", 1, &probe)?;
+    create("spare", 1, &[&nginx()])?;
+    Ok(())
+}
+
+/// Gives every manager a snapshot, followed by log entries that promote a node.
+fn create_history(cluster: &Cluster) -> Result<()> {
+    cluster.set_snapshot_intervals("h1", 1..5)?;
+    for host in MANAGERS {
+        wait_until(PATIENCE, &format!("{host} has a snapshot"), || {
+            cluster.newest_snapshot(host).map(Some)
+        })?;
+    }
+    cluster.set_snapshot_intervals("h1", [NEVER])?;
+    cluster.swarm("h1", &["node", "demote", "h3"])?;
+    wait_until(PATIENCE, "h3 is a worker", || {
+        let output = cluster.run("h3", &["test", "-e", "/var/lib/swarm/raft/member"])?;
+        Ok((!output.status.success()).then_some(()))
+    })?;
+    cluster.swarm("h1", &["node", "promote", "h3"])?;
+    cluster.wait_ready(PATIENCE)
+}
+
+fn upgrade(cluster: &mut Cluster, host: &str, to: &Path) -> Result<()> {
+    cluster.upgrade(host, to)?;
+    cluster.wait_ready(PATIENCE)?;
+    println!("{host} upgraded");
+    Ok(())
+}
+
+/// Stops a manager until the leader's log has moved on, so that it needs the leader's snapshot.
+fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
+    let others: Vec<&str> = MANAGERS.into_iter().filter(|name| *name != host).collect();
+    cluster.stop(host)?;
+    // An election on a busy machine fails a write.
+    wait_until(PATIENCE * 5, "the log has moved on", || {
+        let leader = cluster.leader(others[0])?;
+        let intervals = (0..BEYOND_THE_LOG).map(|entry| OFTEN - entry % 2);
+        let intervals = intervals.chain([NEVER]);
+        cluster.set_snapshot_intervals(&leader, intervals).map(Some)
+    })?;
+    cluster.start(host)?;
+    wait_until(
+        PATIENCE,
+        &format!("{host} has the leader's snapshot"),
+        || {
+            let own = cluster.newest_snapshot(host)?;
+            let is_copy =
+                |other: &&str| cluster.newest_snapshot(other).is_ok_and(|name| name == own);
+            Ok(others.iter().any(is_copy).then_some(()))
+        },
+    )?;
+    cluster.wait_ready(PATIENCE)
+}
+
+/// Checks that a manager of the old build applies the decisions of an upgraded leader.
+fn check_old_follower(cluster: &Cluster, host: &str) -> Result<()> {
+    cluster.swarm("h1", &["service", "scale", "--detach", "spare=0"])?;
+    cluster.wait_running(host, "spare", 0).map(drop)
+}
+
+/// Tasks with the first process of each, by task ID.
+type Containers = BTreeMap<String, (TaskLine, String)>;
+
+fn containers(cluster: &Cluster) -> Result<Containers> {
     let mut found = BTreeMap::new();
-    for service in ["web", "client"] {
+    for service in ["web", "client", "probe"] {
         for task in cluster.tasks("h1", service)? {
             let pid = container_pid(cluster, &task.node, &task.name)?;
             found.insert(task.id.clone(), (task, pid));
         }
     }
     Ok(found)
+}
+
+/// The user, directory and capabilities that `exec` gets in each container.
+fn confinement(cluster: &Cluster, containers: &Containers) -> Result<Vec<String>> {
+    let tasks = containers.values();
+    tasks
+        .map(|(task, _)| cluster.sh(&task.node, &task.name, CONFINEMENT))
+        .collect()
+}
+
+/// Checks `exec`, logs and health checks of containers that the old build created.
+fn check_old_containers(cluster: &Cluster, before: &Containers, confined: &[String]) -> Result<()> {
+    let after = containers(cluster)?;
+    ensure!(
+        *before == after,
+        "containers were replaced: {before:#?} {after:#?}"
+    );
+    let now = confinement(cluster, before)?;
+    ensure!(confined == now, "exec has changed: {confined:#?} {now:#?}");
+    for (task, _) in before.values() {
+        let log = cluster.swarm(&task.node, &["logs", &task.name])?;
+        if task.name == "probe.1" {
+            ensure!(log == "started\n", "the log of {}: {log}", task.name);
+            cluster.sh(&task.node, &task.name, "rm checks")?;
+            wait_until(PATIENCE, "a health check has run", || {
+                cluster.sh(&task.node, &task.name, "ls checks").map(Some)
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that every manager knows that every node is upgraded.
+fn check_new_features(cluster: &Cluster) -> Result<()> {
+    for host in MANAGERS {
+        wait_until(PATIENCE, &format!("{host} has level {LEVEL}"), || {
+            let info = cluster.swarm(host, &["info"])?;
+            let level = format!("Feature Level: {LEVEL}\n");
+            Ok(info.contains(&level).then_some(()))
+        })?;
+    }
+    cluster.host_sh("h3", "echo kept | swarm secret create new -")?;
+    let new = ["--mode=global", "--secret=new", &nginx()];
+    cluster.service("h3", "new", 4, &new).map(drop)
+}
+
+/// Replaces the old containers, and checks that they stop by their signal and leave nothing behind.
+fn remove_old_containers(cluster: &Cluster, old: &Containers) -> Result<()> {
+    cluster.swarm("h2", &["service", "update", "--env-add", "NEW=1", "web"])?;
+    cluster.wait_running("h3", "web", 4)?;
+    cluster.swarm("h2", &["service", "update", "--force", "probe"])?;
+    for (id, _) in old.iter().filter(|(_, (task, _))| task.name == "probe.1") {
+        let status = "{{.Status.State}} {{.Status.ContainerStatus.ExitCode}}";
+        let status = cluster.swarm("h2", &["inspect", "--format", status, id])?;
+        ensure!(status == "shutdown 0\n", "probe.1 has ended as {status}");
+    }
+    cluster.swarm("h1", &["service", "rm", "web", "client", "probe", "new"])?;
+    for (id, (task, _)) in old {
+        let gone = format!(
+            "! test -e /var/lib/swarm/runtime/containers/{id} && ! test -e /run/swarm/netns/{id}"
+        );
+        wait_until(PATIENCE, &format!("{} is removed", task.name), || {
+            cluster.host_sh(&task.node, &gone).map(Some)
+        })?;
+    }
+    Ok(())
 }

@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::pty::{OpenptyResult, Winsize, openpty};
 use nix::sys::termios::LocalFlags;
-use swarm_proto::v1::control_client::ControlClient;
-use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
 use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
 use swarm_tests::lab::{host_dir, wait_until};
 
@@ -88,7 +86,7 @@ fn a_full_disk_stops_its_manager_and_space_lets_it_start_again() -> Result<()> {
 #[test]
 fn a_damaged_file_is_named_and_nothing_of_it_is_served() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
-    snapshot_every(20)?;
+    cluster.set_snapshot_intervals("h1", [20])?;
     for number in 0..30 {
         let name = format!("n{number}");
         cluster.swarm("h1", &["network", "create", "--driver", "overlay", &name])?;
@@ -146,40 +144,6 @@ fn a_damaged_file_is_named_and_nothing_of_it_is_served() -> Result<()> {
             == 30
     );
     Ok(())
-}
-
-/// Sets the cluster's snapshot interval, which the command line has no flag for.
-pub(crate) fn snapshot_every(entries: u64) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        let socket = host_dir("h1").join("run/swarm.sock");
-        let channel = tonic::transport::Endpoint::from_static("http://localhost")
-            .connect_with_connector(tower::service_fn(move |_| {
-                let socket = socket.clone();
-                async move {
-                    let stream = tokio::net::UnixStream::connect(socket).await?;
-                    std::io::Result::Ok(hyper_util::rt::TokioIo::new(stream))
-                }
-            }))
-            .await?;
-        let mut control = ControlClient::new(channel);
-        let cluster = control
-            .get_cluster(GetClusterRequest {})
-            .await?
-            .into_inner();
-        let mut spec = cluster.spec.unwrap_or_default();
-        spec.snapshot_interval = Some(entries);
-        let version = cluster.meta.and_then(|meta| meta.version);
-        control
-            .update_cluster(UpdateClusterRequest {
-                version: version.map_or(0, |version| version.index),
-                spec: Some(spec),
-            })
-            .await?;
-        Ok(())
-    })
 }
 
 #[test]

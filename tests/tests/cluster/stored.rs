@@ -3,15 +3,32 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::{Map, Value};
 use swarm_proto::level::LEVEL;
-use swarm_tests::cluster::{Cluster, nginx};
-
-use crate::baddays::snapshot_every;
+use swarm_tests::cluster::{Cluster, PATIENCE, nginx};
+use swarm_tests::lab::{Lab, LabConfig, host_dir, wait_until};
 
 /// Some are in a snapshot, some in the log behind it.
 const NETWORKS: usize = 50;
 /// Pages that nothing has needed since.
 const LISTED: [&str; 3] = ["network ls", "service ls", "node ls"];
+/// For each kind of object, the parts of `inspect` that a restart does not change.
+const INSPECTED: [(&str, &[&str]); 3] = [
+    ("network", &["Name", "Created", "IPAM", "Options", "Labels"]),
+    (
+        "service",
+        &["CreatedAt", "Spec", "PreviousSpec", "Endpoint"],
+    ),
+    ("node", &["CreatedAt", "Spec"]),
+];
+/// The certificate must outlive the tests that read the archive.
+const INIT: [&str; 5] = [
+    "init",
+    "--advertise-addr",
+    "172.30.99.1",
+    "--cert-expiry",
+    "87600h",
+];
 
 fn stored() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/stored")
@@ -33,6 +50,40 @@ fn listed(cluster: &Cluster, host: &str) -> Result<String> {
     Ok(text)
 }
 
+/// The [`INSPECTED`] parts of all objects, by ID.
+fn inspected(cluster: &Cluster, host: &str) -> Result<Value> {
+    let mut all = Map::new();
+    for (kind, parts) in INSPECTED {
+        let script = format!("swarm {kind} inspect $(swarm {kind} ls -q)");
+        let objects: Vec<Map<String, Value>> =
+            serde_json::from_str(&cluster.host_sh(host, &script)?)?;
+        for mut object in objects {
+            let id = object.get("ID").or(object.get("Id"));
+            let id = id.and_then(Value::as_str).context("an ID")?.to_owned();
+            object.retain(|key, _| parts.contains(&key.as_str()));
+            all.insert(id, object.into());
+        }
+    }
+    Ok(all.into())
+}
+
+/// Fails unless `current` has every value of `stored`. It may have more keys.
+fn ensure_kept(path: &str, stored: &Value, current: &Value) -> Result<()> {
+    match (stored, current) {
+        (Value::Object(stored), Value::Object(_)) => stored.iter().try_for_each(|(key, value)| {
+            ensure_kept(&format!("{path}.{key}"), value, &current[key])
+        }),
+        (Value::Array(stored), Value::Array(current)) if stored.len() == current.len() => {
+            let mut pairs = stored.iter().zip(current);
+            pairs.try_for_each(|(stored, current)| ensure_kept(path, stored, current))
+        }
+        _ => {
+            ensure!(stored == current, "{path}: {stored} has become {current}");
+            Ok(())
+        }
+    }
+}
+
 #[test]
 fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
     let mut archives = Vec::new();
@@ -47,28 +98,39 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
         let mut cluster = Cluster::unformed(1)?;
         cluster.stop("h1")?;
         let archive = archive.to_str().context("a name")?;
+        let name = archive.rsplit('/').next().unwrap_or_default();
+        let level: u32 = name.trim_end_matches(".tar.gz").parse()?;
         cluster.host_sh(
             "h1",
             &format!("rm -rf /var/lib/swarm/*; tar -xzf {archive} -C /var/lib/swarm"),
         )?;
+        cluster
+            .newest_snapshot("h1")
+            .with_context(|| format!("{archive} has no snapshot"))?;
         cluster.start("h1")?;
         let before = cluster.host_sh("h1", "cat /var/lib/swarm/listed")?;
         let now = listed(&cluster, "h1")?;
         ensure!(before == now, "{archive}: {before}\nhas become\n{now}");
+        // The archives of levels 1 to 7 have only the lists.
+        if !(1..=7).contains(&level) {
+            let before = cluster.host_sh("h1", "cat /var/lib/swarm/inspected")?;
+            let now = inspected(&cluster, "h1")?;
+            ensure_kept(archive, &serde_json::from_str(&before)?, &now)?;
+        }
         // As after a power cut: its containers are gone, and others take their place. The image of then may be gone too.
         cluster.swarm("h1", &["service", "update", "--image", &nginx(), "web"])?;
         for task in cluster.wait_running("h1", "web", 2)? {
             cluster.sh("h1", &task.name, "wget -qO- http://web")?;
         }
-        if !archive.ends_with("/1.tar.gz") {
+        if level >= 2 {
             // Published since the second level; so are earlier versions kept.
             cluster.host_sh("h1", "curl -fsS http://127.0.0.1:8081")?;
             cluster.swarm("h1", &["service", "rollback", "--detach", "web"])?;
         }
-        if !archive.ends_with("/1.tar.gz") && !archive.ends_with("/2.tar.gz") {
+        if level >= 4 {
             cluster.swarm("h1", &["secret", "inspect", "stored"])?;
         }
-        if archive.ends_with("/5.tar.gz") {
+        if level >= 5 {
             let runs =
                 cluster.swarm("h1", &["service", "runs", "--format", "{{.State}}", "job"])?;
             ensure!(runs == "complete\n", "{runs}");
@@ -77,7 +139,7 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
             let env = cluster.swarm("h1", &["service", "inspect", "--format", env, "shop_web"])?;
             ensure!(env.contains("A=1"), "{env}");
         }
-        if archive.ends_with("/6.tar.gz") {
+        if level >= 6 {
             let policy = cluster.host_sh(
                 "h1",
                 "swarm network inspect --format '{{.Policy.Allow}}' sealed",
@@ -96,16 +158,8 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
 #[ignore = "writes tests/cases/stored/N.tar.gz, once for each feature level"]
 fn write() -> Result<()> {
     let mut cluster = Cluster::unformed(1)?;
-    // The certificate must outlive the tests that read this.
-    let init = [
-        "init",
-        "--advertise-addr",
-        "172.30.99.1",
-        "--cert-expiry",
-        "87600h",
-    ];
-    cluster.swarm("h1", &init)?;
-    snapshot_every(40)?;
+    cluster.swarm("h1", &INIT)?;
+    cluster.set_snapshot_intervals("h1", [40])?;
     let create =
         |name: &str| cluster.swarm("h1", &["network", "create", "--driver", "overlay", name]);
     create("net")?;
@@ -153,11 +207,49 @@ fn write() -> Result<()> {
     for number in 0..NETWORKS {
         create(&format!("n{number}"))?;
     }
-    let listed = listed(&cluster, "h1")?;
+    archive(&mut cluster, LEVEL)
+}
+
+#[test]
+#[ignore = "writes tests/cases/stored/0.tar.gz with the programs in FIRST_RELEASE_BIN_DIR"]
+fn first_release() -> Result<()> {
+    let mut config = LabConfig::new(1, 1)?;
+    config.bin_dir = std::env::var("FIRST_RELEASE_BIN_DIR")?.into();
+    (config.form, config.short_names) = (false, false);
+    let mut cluster = Cluster::of(Lab::up(&config)?);
+    cluster.swarm("h1", &INIT)?;
+    let run = |script: &str| cluster.host_sh("h1", &script.replace("IMAGE", &nginx()));
+    // The removed service moves the address cursor beyond the first free address.
+    run("swarm network create -d overlay net &&
+         swarm network create -d overlay --subnet 10.50.0.0/24 --subnet 10.51.0.0/24 --label a=b two &&
+         swarm service create -d --name gone --network net --replicas 0 IMAGE &&
+         swarm service create -q --name web --network net --replicas 2 IMAGE &&
+         swarm service update -q --env-add A=1 --label-add a=b web &&
+         swarm service rm gone &&
+         swarm node update --label-add zone=a h1")?;
+    cluster.set_snapshot_intervals("h1", [1, 2, 1])?;
+    wait_until(PATIENCE, "there is a snapshot", || {
+        cluster.newest_snapshot("h1").map(Some)
+    })?;
+    // The rest is only in the log. That release rejects the removal of a network whose last task is still stopping.
+    cluster.set_snapshot_intervals("h1", [10_000])?;
+    run("swarm service create -d --name late --network net --replicas 0 IMAGE &&
+         swarm network create -d overlay busy &&
+         swarm service create -q --name slow --network busy --stop-grace-period 10s IMAGE sleep 1000 &&
+         swarm service rm slow &&
+         ! swarm network rm busy &&
+         swarm service create -d --name after --network busy --replicas 0 IMAGE")?;
+    archive(&mut cluster, 0)
+}
+
+/// Stops the manager and archives its data directory together with what it lists.
+fn archive(cluster: &mut Cluster, level: u32) -> Result<()> {
+    let (listed, inspected) = (listed(cluster, "h1")?, inspected(cluster, "h1")?);
     std::fs::create_dir_all(stored())?;
-    let archive = stored().join(format!("{LEVEL}.tar.gz"));
+    let archive = stored().join(format!("{level}.tar.gz"));
     cluster.stop("h1")?;
-    std::fs::write(swarm_tests::lab::host_dir("h1").join("lib/listed"), listed)?;
+    std::fs::write(host_dir("h1").join("lib/listed"), listed)?;
+    std::fs::write(host_dir("h1").join("lib/inspected"), inspected.to_string())?;
     cluster.host_sh(
         "h1",
         &format!(
