@@ -460,6 +460,7 @@ async fn match_role(
     match (context.identity.role(), manager.is_some()) {
         (NodeRole::Manager, false) => {
             context.slot.close(PREPARING);
+            context.raft_dir.keep_orphan().await?;
             context.rotate_data_key()?;
             let beginning = Beginning::resume(&context.raft_dir, remotes);
             *manager = Some(RunningManager::start(context, beginning, stop).await?);

@@ -257,8 +257,12 @@ impl Node {
                 role: known.identity.role().into(),
             };
             let mut settings = known.known.clone();
-            if let Some(epoch) = recovery::epoch_at(known, &remotes).await {
-                settings.approved_epoch = epoch;
+            let is_expired = (known.identity.validity()).expired(std::time::SystemTime::now());
+            match recovery::epoch_at(known, &remotes).await {
+                Ok(epoch) => settings.approved_epoch = epoch,
+                // It cannot ask before it has renewed its certificate there.
+                Err(_) if is_expired => {}
+                Err(status) => return Err(status),
             }
             settings.remotes = remotes;
             settings.save(&self.on.data_dir).map_err(failed)?;

@@ -77,9 +77,22 @@ impl RaftDir {
         RaftNode::exists(&*self.disk, &self.path())
     }
 
+    /// Whether `dir` has anything of a log, even if the file that makes it a member's is missing.
+    fn has_data(&self, dir: &Path) -> bool {
+        RaftNode::exists(&*self.disk, dir) || self.disk.exists(&dir.join("log"))
+    }
+
+    /// Keeps a log whose member file is missing, which joining would otherwise clear.
+    pub(crate) async fn keep_orphan(&self) -> Result<()> {
+        match !self.has_log() && self.has_data(&self.path()) {
+            true => self.retire(Reason::Unexplained).await,
+            false => Ok(()),
+        }
+    }
+
     /// Deletes or keeps the directory, as `reason` requires. The manager must not be running.
     pub(crate) async fn retire(&self, reason: Reason) -> Result<()> {
-        if !(reason.keeps_log() && self.has_log()) {
+        if !(reason.keeps_log() && self.has_data(&self.path())) {
             return remove_dir(&*self.disk, &self.path());
         }
         let place = self.unused_place();
@@ -103,7 +116,7 @@ impl RaftDir {
     pub(crate) fn kept_names(&self) -> Vec<String> {
         let places = self.disk.list(&self.data_dir.join(KEPT));
         let mut names: Vec<String> = (places.unwrap_or_default().iter())
-            .filter(|place| RaftNode::exists(&*self.disk, &place.join(RAFT)))
+            .filter(|place| self.has_data(&place.join(RAFT)))
             .filter_map(|place| Some(place.file_name()?.to_str()?.to_owned()))
             .collect();
         names.sort();
@@ -247,6 +260,19 @@ mod tests {
         let kept: Vec<String> = raft.kept_names().iter().map(content).collect();
         assert_eq!(kept, ["LaterEpoch", "Unexplained", "Replaced"]);
         assert!(raft.kept("../raft").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_log_without_its_member_file_is_kept() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let raft = node(data_dir.path(), None);
+        write_log(&raft, "member");
+        fs::create_dir(raft.path().join("log")).unwrap();
+        raft.keep_orphan().await.unwrap();
+        assert!(raft.has_log());
+        fs::remove_file(raft.path().join("member")).unwrap();
+        raft.keep_orphan().await.unwrap();
+        assert!(!raft.path().exists() && raft.kept_names().len() == 1);
     }
 
     #[tokio::test]

@@ -216,6 +216,28 @@ fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
     spec
 }
 
+/// The parts in which the services of two tasks differ.
+fn differences(a: &Task, b: &Task) -> Vec<&'static str> {
+    let ports = |task: &Task| {
+        task.endpoint
+            .as_ref()
+            .and_then(|endpoint| endpoint.spec.clone())
+    };
+    [
+        (
+            a.service_annotations != b.service_annotations,
+            "name or labels",
+        ),
+        (a.spec != b.spec, "task spec"),
+        (ports(a) != ports(b), "ports"),
+        ((a.slot == 0) != (b.slot == 0), "mode"),
+        (a.volume_claims != b.volume_claims, "volume owners"),
+    ]
+    .into_iter()
+    .filter_map(|(differs, part)| differs.then_some(part))
+    .collect()
+}
+
 fn image_of(task: &Task) -> &str {
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     container.map_or("", |container| &container.image)
@@ -497,18 +519,26 @@ impl Adoption {
         }
     }
 
-    /// Reports a secret that a node would be sent for `task` although only other nodes have brought it.
+    /// Reports a secret or config that a node would be sent for `task` although it has not brought that data itself.
     fn check_files(&mut self, source: &Source<'_>, task: &Task) {
-        let containers = task.spec.iter().flat_map(|spec| &spec.container);
-        for file in containers.flat_map(|container| &container.secrets) {
-            let is_brought = source.held.secrets.iter().any(|own| own.id == file.id);
-            if let Some(secret) = self.state.secret(&file.id).filter(|_| !is_brought) {
-                self.disagreements.insert(format!(
-                    "task {} from {} uses secret {}, which only other nodes have",
-                    task_short_name(task),
-                    source.name,
-                    secret.name()
-                ));
+        for kind in [ObjectKind::Secret, ObjectKind::Config] {
+            let containers = task.spec.iter().flat_map(|spec| &spec.container);
+            for file in containers.flat_map(|container| files_of(container, kind)) {
+                let Some(adopted) = self.state.file(kind, &file.id) else {
+                    continue;
+                };
+                let is_brought = source.files(kind).iter().any(|(id, own, _)| {
+                    *id == file.id && own.is_some_and(|own| own.data == adopted.data)
+                });
+                if !is_brought {
+                    let name = adopted.annotations.as_ref().map_or("", |named| &named.name);
+                    self.disagreements.insert(format!(
+                        "task {} from {} uses {} {name}, whose data only other nodes have",
+                        task_short_name(task),
+                        source.name,
+                        kind.word()
+                    ));
+                }
             }
         }
     }
@@ -533,7 +563,7 @@ impl Adoption {
             return tally(tasks.into_iter().map(|claim| (claim.0, claim)), |_, _| true);
         }
         let mut variants = tally(tasks.into_iter().map(|claim| (claim.0, claim)), |a, b| {
-            service_spec(a.1, 1) == service_spec(b.1, 1)
+            differences(a.1, b.1).is_empty()
         });
         variants.retain(|variant| {
             let spec = service_spec(variant.items[0].1, 1);
@@ -544,7 +574,15 @@ impl Adoption {
             self.note_privileges(variant.items[0].1, &variant.holders());
         }
         if let Some(first) = variants.first() {
-            let subject = format!("service {}", service_spec(first.items[0].1, 1).name());
+            let chosen = first.items[0].1;
+            let parts: BTreeSet<&str> = (variants.iter())
+                .flat_map(|variant| differences(chosen, variant.items[0].1))
+                .collect();
+            let subject = format!(
+                "service {} ({})",
+                service_spec(chosen, 1).name(),
+                Vec::from_iter(parts).join(", ")
+            );
             let describe =
                 |(_, task): &(&str, &Task)| format!("the spec with image {}", image_of(task));
             self.disagreements
@@ -564,7 +602,17 @@ impl Adoption {
             .any(|network| network.kind() == Driver::Macvlan || network.is(NetworkSpec::is_routed));
         let mut logs = spec.log_driver.iter().flat_map(LogDriver::destination);
         let is_logged_remotely = logs.any(|destination| destination.is_on_the_network());
+        // A mount without a claim opens any volume of that name, on every node.
+        let is_unclaimed = |source: &str| {
+            !task
+                .volume_claims
+                .iter()
+                .any(|claim| claim.source == source)
+        };
+        let opens_volumes = task.slot == 0
+            && swarm_proto::volumes::sources(&service_spec(task, 1)).any(is_unclaimed);
         let privilege = over_node(spec)
+            .or(opens_volumes.then_some("an admin's access to named volumes"))
             .or(is_on_lan.then_some("a macvlan or routed network"))
             .or(is_logged_remotely.then_some("a log address"));
         if let Some(privilege) = privilege {

@@ -541,14 +541,19 @@ fn findings(adopted: &Adopted) -> impl Iterator<Item = String> {
 }
 
 /// The epoch of the first of `remotes` that responds.
-pub(super) async fn epoch_at(member: &Membership, remotes: &[String]) -> Option<u64> {
+pub(super) async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status> {
+    let mut errors = Vec::new();
     for remote in remotes {
         let replica = survivor::ask(&member.identity, remote.clone()).await;
         if replica.error.is_empty() {
-            return Some(replica.epoch);
+            return Ok(replica.epoch);
         }
+        errors.push(format!("{remote}: {}", replica.error));
     }
-    None
+    Err(Status::unavailable(format!(
+        "no manager has reported its epoch, so nothing was changed; try again ({})",
+        errors.join("; ")
+    )))
 }
 
 /// Whether the first of `remotes` is of a later epoch than the manager that this node has.

@@ -69,7 +69,8 @@ pub fn found<'a>(
                 addr: status.addr.clone(),
             },
         );
-        if !RaftNode::exists(disk, &config.dir) {
+        // A log without its member file is not cleared: it may be where `state` comes from.
+        if !RaftNode::exists(disk, &config.dir) && !disk.exists(&config.dir.join("log")) {
             member::prepare(disk, &config.dir)?;
         }
         let (mut log, writer, machine) =

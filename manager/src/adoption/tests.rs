@@ -112,7 +112,7 @@ fn the_highest_revision_does_not_outvote_other_nodes() {
         lines(&made.disagreements),
         [
             "secret key: using the data from h1, h2, not the data from h3",
-            "service web: using the spec with image nginx from h1, h2, not the spec with image other from h3",
+            "service web (task spec): using the spec with image nginx from h1, h2, not the spec with image other from h3",
         ]
     );
     assert_eq!(
@@ -145,6 +145,7 @@ fn what_the_api_would_refuse_is_not_adopted() {
 fn claims_to_a_name_an_id_or_a_secret_of_others_are_reported() {
     let made = adopted(three(|all| {
         all[0].secrets.push(secret("real"));
+        all[2].secrets.push(secret(""));
         let mut copy = all[2].tasks[0].clone();
         copy.id = "task-h1".to_owned();
         all[2].tasks[0].service_id = "s2".to_owned();
