@@ -218,12 +218,19 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
         return Ok(Part::Group(inner, fields(word(rest))?));
     }
     if rest.starts_with('"') {
-        let mut values = serde_json::Deserializer::from_str(rest).into_iter::<String>();
-        let text = match values.next() {
-            Some(Ok(text)) => text,
-            _ => return Err(wrong("unterminated quoted string")),
-        };
-        *rest = &rest[values.byte_offset()..];
+        let mut escaped = false;
+        let end = rest.char_indices().skip(1).find(|&(_, char)| {
+            let closes = char == '"' && !escaped;
+            escaped = char == '\\' && !escaped;
+            closes
+        });
+        let (end, _) = end.ok_or_else(|| wrong("unterminated quoted string"))?;
+        let (quoted, after) = rest.split_at(end + 1);
+        // `template` has replaced these escapes everywhere, and JSON does not allow the characters.
+        let quoted = quoted.replace('\t', "\\t").replace('\n', "\\n");
+        let text: String =
+            serde_json::from_str(&quoted).map_err(|_| wrong("invalid quoted string"))?;
+        *rest = after;
         return Ok(Part::Is(text.into()));
     }
     if let Some(raw) = rest.strip_prefix('`') {
