@@ -192,6 +192,7 @@ impl Log {
 }
 
 /// Returns when nobody reads standard output any more. A file always counts as read; a terminal until it is closed.
+#[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
 async fn until_unread() {
     let (tell, told) = oneshot::channel();
     // A thread of the runtime would hold up the end of the program.

@@ -50,6 +50,7 @@ pub fn check(tty: bool, interactive: bool) -> Result {
 }
 
 /// What comes from standard input. Closed at its end.
+#[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
 pub fn input() -> mpsc::Receiver<Bytes> {
     let (pieces, queue) = mpsc::channel(QUEUE);
     // A thread of its own: reading a terminal cannot be called off. It ends with the process.
@@ -88,6 +89,7 @@ pub struct Writer {
 
 impl Writer {
     /// Starts the thread.
+    #[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
     pub fn start() -> Self {
         let (pieces, mut queue) = mpsc::channel::<Piece>(QUEUE);
         let (end, ended) = oneshot::channel();

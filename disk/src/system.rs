@@ -55,6 +55,7 @@ impl Disk for SystemDisk {
         sync_dir(parent(dir)?)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         fs::remove_dir_all(dir)
     }
@@ -209,6 +210,7 @@ fn sled_syncs() -> io::Result<()> {
 
 /// Makes an empty database, all of it or nothing: sled does not sync what it makes, and refuses
 /// a half of it.
+#[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
 fn make_sled(disk: &SystemDisk, dir: &Path) -> Result<(), DatabaseError> {
     disk.create_dir(parent(dir)?)?;
     let aside = dir.with_extension("making");

@@ -75,6 +75,7 @@ impl Builds {
     }
 
     /// Removes all but the one that runs and the newest others, and what is left of files that were being written.
+    #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
     pub(super) fn prune(&self, running: &str) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let mut others = Vec::new();

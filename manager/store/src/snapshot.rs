@@ -198,12 +198,18 @@ impl State {
                 let mut mine = pieces.iter().skip(worker).step_by(threads);
                 let read = |piece| records(open(piece)?.as_ref(), format);
                 // Once one is damaged nobody takes the others.
-                scope.spawn(move || mine.try_for_each(|piece| decoded.send(read(piece))));
-                taken
+                let decode = move || mine.try_for_each(|piece| decoded.send(read(piece)));
+                let spawned = std::thread::Builder::new().spawn_scoped(scope, decode);
+                spawned.ok().map(|_| taken)
             });
             let workers: Vec<_> = workers.collect();
-            for piece in 0..pieces.len() {
-                let decoded = workers[piece % threads].recv();
+            for (number, piece) in pieces.iter().enumerate() {
+                let Some(worker) = &workers[number % threads] else {
+                    // The host had no thread to spare.
+                    restoring.take(records(open(piece)?.as_ref(), format)?)?;
+                    continue;
+                };
+                let decoded = worker.recv();
                 restoring.take(decoded.map_err(|_| damaged("it cannot be decoded"))??)?;
             }
             restoring.finish()
