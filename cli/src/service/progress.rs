@@ -455,6 +455,9 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
             done?;
             let closed = closed_ports(service, daemon).await.unwrap_or_default();
             closed.iter().for_each(|text| output::warn(text));
+            if let Some(why) = unmounted_volume(service, daemon).await {
+                output::warn(&format!("service {}: {why}", service.name()));
+            }
             Ok(())
         }
         _ = tokio::signal::ctrl_c() => {
@@ -462,6 +465,18 @@ pub async fn wait(daemon: &Daemon, service: &Service, shown: &str, quiet: bool) 
             output::line(&format!("Use `swarm service ps {shown}` to check progress."))
         }
     }
+}
+
+/// Returns what a running task reports of a `VOLUME` of its image that has no mount.
+async fn unmounted_volume(service: &Service, daemon: &Daemon) -> Option<String> {
+    let request = swarm_proto::v1::ListTasksRequest {
+        services: vec![service.id.clone()],
+        ..Default::default()
+    };
+    let tasks = daemon.tasks(request).await.ok()?.into_iter();
+    let mut reasons = tasks.filter_map(|task| task.status?.reason);
+    let found = reasons.find(|reason| reason.code == swarm_proto::volumes::UNMOUNTED_VOLUME);
+    found.map(|reason| reason.message)
 }
 
 async fn follow(daemon: &Daemon, service: &Service, shown: &str, mut screen: Screen) -> Result {
