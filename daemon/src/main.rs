@@ -119,7 +119,7 @@ fn start_log(args: &Args) {
         .with_env_filter(filter)
         // A failed write would be reported with `eprintln!`, which panics when stderr is full or closed.
         .log_internal_errors(false)
-        .with_writer(std::io::stderr);
+        .with_writer(|| swarm_text::LogWriter(std::io::stderr()));
     if args.log_json {
         log.json().init();
     } else {

@@ -30,9 +30,9 @@ fn write(text: &str) -> Result {
     }
 }
 
-/// Writes a line to standard output.
+/// Writes exactly one line to standard output.
 pub fn line(text: &str) -> Result {
-    print(&Text::document(&format!("{text}\n")))
+    lines([text])
 }
 
 /// Writes each item as exactly one line to standard output.

@@ -7,7 +7,7 @@ use swarm_proto::v1::{
 
 use super::{Addresses, counted};
 use crate::daemon::Daemon;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::list::table;
 use crate::terminal::ask_secret;
@@ -63,11 +63,16 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             .gather(NodeAddresses::from(flags.addresses))
             .await?
             .into_inner();
-        return output::line(&format!(
-            "This node is a manager with a new root. Containers run on meanwhile. On each other node that is left, run:\n\n    \
-             swarm recover --accept {} {}\n\nThen, here:\n\n    swarm recover --finish\n",
-            made.token, made.addr
-        ));
+        return output::lines([
+            "This node is a manager with a new root. Containers run on meanwhile. On each other node that is left, run:",
+            "",
+            &format!("    swarm recover --accept {} {}", made.token, made.addr),
+            "",
+            "Then, here:",
+            "",
+            "    swarm recover --finish",
+            "",
+        ]);
     }
     if let [token, remote] = &flags.accept[..] {
         let handed = recovery
@@ -136,7 +141,7 @@ fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
             output::line(&format!("{title}: {line}"))?;
         }
     }
-    output::line(NOT_ON_AGENTS)
+    output::lines(NOT_ON_AGENTS.lines())
 }
 
 /// Shows what the kept log `name` has, asks, and begins an epoch with it.
@@ -171,11 +176,12 @@ async fn go_back(name: String, flags: Recover, daemon: &Daemon) -> Result {
     }
     request.dry_run = false;
     let done = restore(request).await?;
-    output::line("This node is the only manager, in a new epoch. On every other node, run:\n")?;
-    output::line(&format!(
-        "    swarm join --token {} {}\n",
-        done.token, done.addr
-    ))?;
+    output::lines([
+        "This node is the only manager, in a new epoch. On every other node, run:",
+        "",
+        &format!("    swarm join --token {} {}", done.token, done.addr),
+        "",
+    ])?;
     done.warnings.iter().try_for_each(|line| output::line(line))
 }
 
@@ -202,8 +208,13 @@ fn row(replica: &Replica) -> Vec<String> {
 }
 
 async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
-    let survey = daemon.recovery().survey(Nothing {}).await.map_err(|status| tonic::Status::new(status.code(),
-format!("{}\nIf no manager is left: `swarm restore FILE`, or `swarm recover --from-agents`.", status.message())))?.into_inner();
+    let survey = daemon.recovery().survey(Nothing {}).await;
+    let survey = survey.map(tonic::Response::into_inner).map_err(|status| {
+        Failure::Lines(vec![
+            format!("Error response from daemon: {}", status.message()),
+            "If no manager is left: `swarm restore FILE`, or `swarm recover --from-agents`.".into(),
+        ])
+    })?;
     for name in &survey.kept_logs {
         output::line(&format!("Kept log: {name}"))?;
     }
@@ -220,12 +231,13 @@ format!("{}\nIf no manager is left: `swarm restore FILE`, or `swarm recover --fr
     let head = ["MANAGER", "ADDRESS", "TERM", "LAST ENTRY", "HAS"]
         .map(str::to_owned)
         .to_vec();
-    output::line(&table(
+    output::print(&table(
         [head]
             .into_iter()
             .chain(survey.replicas.iter().map(row))
             .collect(),
     ))?;
+    output::line("")?;
     match survey.objection.as_str() {
         "" if flags.dry_run => {
             return output::line(

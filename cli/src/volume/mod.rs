@@ -180,7 +180,9 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
     let removed = pruned["VolumesDeleted"].as_array().into_iter().flatten();
     let removed: Vec<&str> = removed.filter_map(Value::as_str).collect();
     if !removed.is_empty() {
-        output::line(&format!("Deleted Volumes:\n{}\n", removed.join("\n")))?;
+        output::line("Deleted Volumes:")?;
+        output::lines(&removed)?;
+        output::line("")?;
     }
     let freed = show_decimal(pruned["SpaceReclaimed"].as_i64().unwrap_or_default());
     output::line(&format!("Total reclaimed space: {freed}"))
