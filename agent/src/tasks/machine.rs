@@ -567,7 +567,9 @@ impl Machine {
         }
         match self.container {
             Cont::Making | Cont::Starting | Cont::Stopping | Cont::Removing => return,
-            Cont::Running if self.ends_gracefully() && !self.wish.withdrawn => {
+            Cont::Running
+                if self.ends_gracefully() && self.wish.networks > 0 && !self.wish.withdrawn =>
+            {
                 if !self.awaiting_withdrawal {
                     self.awaiting_withdrawal = true;
                     actions.push(Action::AwaitWithdrawal);
@@ -633,10 +635,10 @@ impl Machine {
         }
     }
 
-    /// Whether the task is withdrawn from load balancing and drained before it is stopped. A task that has failed or is
-    /// no longer assigned is stopped at once.
+    /// Whether the task is drained before it is stopped. It is not if it has failed, is no longer assigned, or has
+    /// neither a cluster network nor a host port.
     fn ends_gracefully(&self) -> bool {
-        self.wish.networks > 0
+        (self.wish.networks > 0 || !self.ports.is_empty())
             && !self.wish.removed
             && self.status.state == TaskState::Running as i32
             && self

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use swarm_agent::network::{Dataplane, Sandbox};
@@ -30,13 +30,14 @@ async fn a_held_response_is_delivered_even_if_the_application_keeps_the_connecti
     let (lab, _, one, two) = two_hosts().await;
     let (_listener, mut client, mut server) = connect(&one, &two);
     client.write_all(b"?").unwrap();
+    let begin = Instant::now();
     lab.hosts[1]
         .callers_gone(&owner(12), Duration::ZERO, &|_| {})
         .await;
     server.write_all(b"!").unwrap();
-    let (_, rules) = command(&two.netns, "nft list table ip swarm-drain");
-    assert!(rules.contains("@held drop"), "{rules}");
     client.read_exact(&mut [0]).unwrap();
+    // The drain waits 1 s for the response, then holds it for 1.2 s. Load only makes that longer.
+    assert!(begin.elapsed() >= Duration::from_secs(2), "it was not held");
     drop((client, server));
     lab.end().await;
 }

@@ -378,6 +378,21 @@ fn a_task_is_drained_even_if_the_agent_first_sees_it_already_withdrawn() {
 }
 
 #[test]
+fn a_task_with_only_a_host_port_is_drained_without_a_withdrawal() {
+    let shutdown = Wish {
+        networks: 0,
+        ..wish(TaskState::Shutdown as i32)
+    };
+    let first_step = |ports| {
+        let mut machine = healthy();
+        machine.on(Event::SandboxReady(ports));
+        machine.on(Event::Wanted(shutdown))
+    };
+    assert_eq!(first_step(vec![PortConfig::default()]), [Action::Drain]);
+    assert_eq!(first_step(Vec::new()), [Action::Stop { attempt: 0 }]);
+}
+
+#[test]
 fn a_running_task_that_becomes_published_gets_one_more_place() {
     let running = Some(ContainerState::Running { pid: 1 });
     let desired = TaskState::Running as i32;
