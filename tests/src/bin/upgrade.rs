@@ -43,10 +43,11 @@ fn main() -> Result<()> {
         hosts: 4,
         managers: MANAGERS.len(),
         bin_dir: args.from.canonicalize()?,
-        form: true,
+        form: false,
         short_names: false,
     };
     let mut cluster = Cluster::of(Lab::up(&config)?);
+    form(&cluster)?;
     create_services(&cluster)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
@@ -87,6 +88,24 @@ fn main() -> Result<()> {
         written.gap.as_secs_f64(),
     );
     Ok(())
+}
+
+/// Forms the cluster with a heartbeat period that lets an unoptimized `swarmd` restart on a busy machine.
+fn form(cluster: &Cluster) -> Result<()> {
+    let addr = cluster.addr("h1")?;
+    let init = [
+        "init",
+        "--dispatcher-heartbeat=10s",
+        "--advertise-addr",
+        addr,
+    ];
+    cluster.swarm("h1", &init)?;
+    for (host, role) in [("h2", "manager"), ("h3", "manager"), (WORKER, "worker")] {
+        let token = cluster.swarm("h1", &["join-token", "-q", role])?;
+        let manager = format!("{addr}:2377");
+        cluster.swarm(host, &["join", "--token", token.trim(), &manager])?;
+    }
+    cluster.wait_ready(PATIENCE)
 }
 
 fn create_services(cluster: &Cluster) -> Result<()> {
