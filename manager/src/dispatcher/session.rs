@@ -406,10 +406,11 @@ impl Session {
                 ) => waiting.push_back(said),
                 // Of a kind that comes later: it says at least that the agent is alive.
                 Some(agent_message::Message::Heartbeat(_)) | None => {
-                    let upgraded = |_: &mut _| {
-                        waiting.is_empty() && self.store_state().feature_level() >= level::NETWORKS
+                    let is_due = |whole: &mut Box<NodeDescription>| {
+                        waiting.is_empty()
+                            && self.store_state().needs_description(&self.node_id, whole)
                     };
-                    let whole = self.withheld.lock().take_if(upgraded);
+                    let whole = self.withheld.lock().take_if(is_due);
                     waiting.extend(whole.map(|whole| agent_message::Message::Description(*whole)));
                 }
             }
