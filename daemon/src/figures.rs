@@ -30,7 +30,7 @@ use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{HopState, LocalState, NodeRole};
 use swarm_store::Consensus as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::node::Node;
 
@@ -82,11 +82,23 @@ fn add(counters: &Counters, labels: &Labels, value: u64) {
     counters.get_or_create(labels).inc_by(value as f64);
 }
 
+/// The text of a scrape, which counts against [`SCRAPES_MAX`] until it is sent.
+struct Exposition {
+    text: String,
+    _turn: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Exposition {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
 /// What is asked.
 pub struct Figures {
     node: Arc<Node>,
     containers: Containers,
-    scrapes: Semaphore,
+    scrapes: Arc<Semaphore>,
 }
 
 impl Figures {
@@ -96,7 +108,7 @@ impl Figures {
         Self {
             node,
             containers,
-            scrapes: Semaphore::new(SCRAPES_MAX),
+            scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
         }
     }
 
@@ -114,6 +126,10 @@ impl Figures {
     }
 
     async fn connected(self: Arc<Self>, stream: TcpStream, ticket: Ticket) {
+        // Disconnects a client that stops reading.
+        if let Err(error) = swarm_identity::net::prepare(&stream) {
+            return tracing::debug!(%error, "a metrics client has disconnected");
+        }
         let (evicted, ticket) = (ticket.evicted(), Arc::new(ticket));
         let service = service_fn(move |request| {
             let (figures, ticket) = (Arc::clone(&self), Arc::clone(&ticket));
@@ -134,32 +150,33 @@ impl Figures {
 
     async fn answer(&self, request: &Request<Incoming>, ticket: &Ticket) -> Response<Full<Bytes>> {
         let scrape = async {
-            let _turn = self.scrapes.acquire().await;
-            ticket.protect(self.text()).await
+            let _turn = Arc::clone(&self.scrapes).acquire_owned().await.ok();
+            let text = ticket.protect(self.text()).await;
+            Bytes::from_owner(Exposition { text, _turn })
         };
         let (status, kind, text) = match request.uri().path() {
             "/metrics" => match tokio::time::timeout(WITHIN, scrape).await {
                 Ok(text) => (StatusCode::OK, OPEN_METRICS, text),
                 Err(_) => {
                     let text = format!("the figures were not read within {WITHIN:?}\n");
-                    (StatusCode::SERVICE_UNAVAILABLE, "text/plain", text)
+                    (StatusCode::SERVICE_UNAVAILABLE, "text/plain", text.into())
                 }
             },
-            "/health" => (StatusCode::OK, "text/plain", "swarmd runs\n".to_owned()),
+            "/health" => (StatusCode::OK, "text/plain", "swarmd runs\n".into()),
             "/ready" => match ticket.protect(self.trouble()).await {
-                None => (StatusCode::OK, "text/plain", "ready\n".to_owned()),
+                None => (StatusCode::OK, "text/plain", "ready\n".into()),
                 Some(trouble) => (
                     StatusCode::SERVICE_UNAVAILABLE,
                     "text/plain",
-                    format!("{trouble}\n"),
+                    format!("{trouble}\n").into(),
                 ),
             },
             _ => {
                 let text = "there are /metrics, /health and /ready\n".to_owned();
-                (StatusCode::NOT_FOUND, "text/plain", text)
+                (StatusCode::NOT_FOUND, "text/plain", text.into())
             }
         };
-        let mut answer = Response::new(Full::new(Bytes::from(text)));
+        let mut answer = Response::new(Full::new(text));
         *answer.status_mut() = status;
         answer
             .headers_mut()

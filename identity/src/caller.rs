@@ -122,6 +122,16 @@ pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>()?.remote_addr
 }
 
+/// The pool slot of the connection that a request came on, if it has no client certificate.
+#[must_use]
+pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
+    let info = request.extensions().get::<ConnectionInfo>();
+    match info.and_then(|info| info._place.as_ref()) {
+        Some(Slot::Anonymous(ticket)) => Weak::clone(ticket),
+        _ => Weak::new(),
+    }
+}
+
 /// On whose behalf a request is made. A manager's certificate may do everything.
 #[must_use]
 pub fn person_of<T>(request: &tonic::Request<T>) -> Arc<Person> {

@@ -10,10 +10,12 @@ mod roots;
 pub(crate) mod rotation;
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use parking_lot::Mutex;
+use swarm_identity::admission::Ticket;
+use swarm_identity::caller::ticket_of;
 use swarm_identity::{Caller, Check, PeerIdentity, expired, remote_addr, role_of};
 use swarm_proto::v1::ca_server::Ca;
 use swarm_proto::v1::{
@@ -127,6 +129,7 @@ impl CaService {
         state: &State,
         request: &IssueCertificateRequest,
         from: &str,
+        ticket: &Weak<Ticket>,
     ) -> Result<(NodeId, NodeRole, u64), Status> {
         let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
         let tokens = root.and_then(|root| root.join_tokens.as_ref());
@@ -134,6 +137,10 @@ impl CaService {
             tracing::warn!(from, hostname = %request.hostname, "join refused: invalid join token");
             return Err(Status::permission_denied("invalid join token"));
         };
+        // An eviction from here on would leave a node without a certificate in the state.
+        if let Some(ticket) = ticket.upgrade() {
+            ticket.authenticated();
+        }
         let (id, role) = match (state.is_gathering(), request.former_node_id.as_str()) {
             (false, "") => (NodeId::random(), role),
             (false, _) => {
@@ -247,6 +254,7 @@ impl Ca for CaService {
     ) -> Result<Response<IssueCertificateResponse>, Status> {
         let caller = Caller::of(&request);
         let from = remote_addr(&request).map_or_else(|| "?".to_owned(), |addr| addr.to_string());
+        let ticket = ticket_of(&request);
         let request = request.into_inner();
         if !request.expired_chain_pem.is_empty() {
             return self.renew_expired(&request, &from).map(Response::new);
@@ -291,7 +299,7 @@ impl Ca for CaService {
             Caller::Local | Caller::Anonymous => {
                 // Tried before the node is made: a bad request leaves no node behind.
                 sign(&subject(NodeId::from("applicant"), NodeRole::Worker, 0))?;
-                let (id, role, index) = self.admit(&state, &request, &from).await?;
+                let (id, role, index) = self.admit(&state, &request, &from, &ticket).await?;
                 let subject = subject(id, role, index);
                 let chain = sign(&subject)?;
                 (subject, chain)

@@ -31,7 +31,11 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     }
     let gone = || Status::not_found(format!("{} {id} not found", kind.word()));
     let spec = state.file(kind, id).ok_or_else(gone)?;
-    if spec.template_driver.is_empty() {
+    // The sizes are checked once per task, with the file that its agent requests first: it gives up at an error.
+    let first = container.secrets.iter().chain(&container.configs).next();
+    let is_first = first.is_some_and(|file| file.id == id);
+    let is_plain = spec.template_driver.is_empty();
+    if is_plain && !is_first {
         return Ok(spec.data.clone());
     }
     let node = state.node(&task.node_id);
@@ -45,9 +49,11 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     // The agent says in which file it is.
     template::expand(&mut container, place).map_err(Status::invalid_argument)?;
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
-    // Once per task, since it reads all templates; an agent gives up at the first error.
-    if contents.is_first_template(kind, id) {
+    if is_first {
         contents.check_sizes().map_err(Status::invalid_argument)?;
+    }
+    if is_plain {
+        return Ok(spec.data.clone());
     }
     let filled = contents.expand(spec).map_err(Status::invalid_argument)?;
     Ok(filled.into())
@@ -235,16 +241,14 @@ mod tests {
             let refused = bench.create_service(spec.clone()).await.unwrap_err();
             assert!(refused.message().contains(cause), "{refused}");
             assert!(refused.message().starts_with(&format!("secret {id}: ")));
-            if id != "big" {
-                // As an earlier version has accepted it.
-                let stored = Task {
-                    spec: spec.task,
-                    ..Task::default()
-                };
-                let state = bench.control.state().await.unwrap();
-                let refused = data(&state, &stored, ObjectKind::Secret, id).unwrap_err();
-                assert!(refused.message().contains(cause), "{refused}");
-            }
+            // As an earlier version has accepted it.
+            let stored = Task {
+                spec: spec.task,
+                ..Task::default()
+            };
+            let state = bench.control.state().await.unwrap();
+            let refused = data(&state, &stored, ObjectKind::Secret, "big").unwrap_err();
+            assert!(refused.message().contains(cause), "{refused}");
         }
         bench.create_service(with("large", 2)).await.unwrap();
     }

@@ -53,6 +53,12 @@ pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Statu
             )));
         }
     }
+    // A service that an earlier version accepted can still be scaled.
+    let old = state.service_by_name(spec.name());
+    let old = old.and_then(|old| old.spec.as_ref());
+    if old.is_some_and(|old| old.task == spec.task && old.annotations == spec.annotations) {
+        return Ok(());
+    }
     check_sizes(spec, |kind, id| state.file(kind, id)).map_err(Status::invalid_argument)
 }
 

@@ -10,7 +10,6 @@ use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, ObjectKind};
 /// The secrets and configs of one task.
 pub(in crate::control) struct Contents<'a> {
     place: Placeholders<'a>,
-    /// In the order in which an agent requests them.
     files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)>,
     /// The values of `env "NAME"`, `secret "TARGET"` and `config "TARGET"`: by function, then by argument.
     values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>>,
@@ -49,13 +48,6 @@ impl<'a> Contents<'a> {
     fn find(&self, function: &str, name: &str) -> Option<&'a [u8]> {
         let found = self.values.get(function)?.get(name).copied();
         found.or((function == "env").then_some(&[][..]))
-    }
-
-    /// Whether this is the first template that the task's agent requests.
-    pub fn is_first_template(&self, kind: ObjectKind, id: &str) -> bool {
-        let mut files = self.files.iter();
-        let first = files.find(|(_, _, spec)| !spec.template_driver.is_empty());
-        first.is_some_and(|(first, file, _)| *first == kind && file.id == id)
     }
 
     /// Expands one template.
