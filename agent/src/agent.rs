@@ -252,6 +252,7 @@ impl Agent {
             reporter: reporter.clone(),
         };
         let deps = Arc::new(Deps {
+            files_turn: tokio::sync::Mutex::default(),
             node: config.node_id.clone(),
             description: config.description.clone(),
             runtime: config.runtime.clone(),

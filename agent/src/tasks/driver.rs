@@ -42,6 +42,10 @@ use crate::volumes::{TaskVolumes, make_source, unmounted};
 
 /// Attempts at a step that may succeed when tried again.
 const ATTEMPTS: u32 = 3;
+/// Bytes of secrets and configs that a task may hold in memory while another task fetches its own.
+const SMALL_FILES_MAX: usize = 256 << 10;
+/// Longest wait for [`Deps::files_turn`]: its holder may hang on a mount.
+const FILES_TURN_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Lets pulls and image garbage collection exclude each other.
 ///
@@ -77,6 +81,8 @@ impl Drop for Pulling {
 
 /// What every task's loop needs.
 pub(crate) struct Deps {
+    /// Held while a task's secrets and configs are fetched and, if they are large, until its container has them.
+    pub files_turn: tokio::sync::Mutex<()>,
     pub node: NodeId,
     /// What the node says of itself.
     pub description: watch::Receiver<NodeDescription>,
@@ -729,7 +735,16 @@ async fn create(
         config.etc_hosts = host.etc_hosts;
         config.resolv_conf = host.resolv_conf;
     }
+    // One task at a time, so that memory does not grow with the number of replicas.
+    let mut turn = None;
+    if !config.spec.secrets.is_empty() || !config.spec.configs.is_empty() {
+        turn = tokio::time::timeout(FILES_TURN_MAX, deps.files_turn.lock())
+            .await
+            .ok();
+    }
     config.files = files(deps, &task).await?;
+    let size: usize = config.files.iter().map(|file| file.data.len()).sum();
+    let _turn = turn.filter(|_| size > SMALL_FILES_MAX);
     let unavailable = |text| StepFailure {
         code: "volume-unavailable",
         text,

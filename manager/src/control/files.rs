@@ -112,7 +112,7 @@ macro_rules! verbs {
                     validate::file(kind, &spec).map_err(error::invalid)?;
                     let has_new_data = old.spec.as_ref().is_none_or(|old| old.data != spec.data);
                     let mut actions = vec![update(object::Object::$Kind($Kind {
-                        spec: Some(spec),
+                        spec: Some(spec.clone()),
                         meta: expecting(old.version()),
                         id: id.clone(),
                     }))];
@@ -122,6 +122,8 @@ macro_rules! verbs {
                         return Err(Status::invalid_argument("only updates to Labels are allowed"));
                     }
                     if has_new_data {
+                        self.check_rights(&state, &actions)?;
+                        super::references::check_new_data(&state, kind, &id, &spec)?;
                         let users = state.services().filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
                         let replaced = users.map(|user| service::with_new_tasks(user));
                         actions.extend(replaced.map(|user| update(object::Object::Service(user))));

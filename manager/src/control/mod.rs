@@ -86,6 +86,7 @@ pub struct Control {
     /// Cancelled when the manager stops: ends the watches.
     stopping: CancellationToken,
     watches: Arc<Semaphore>,
+    user_watches: swarm_identity::admission::Quota,
     /// Who is served; `None` = an agent.
     person: Option<Arc<Person>>,
     /// What is beyond the limits of the person is left out of the state.
@@ -115,6 +116,7 @@ impl Control {
             clock,
             stopping,
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            user_watches: watch::user_quota(),
             person: None,
             hides: false,
         }
@@ -766,7 +768,8 @@ impl ControlApi for Control {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = Caller::of(&request).peer().cloned();
         let person = person_of(&request);
-        let messages = rights::watched(self.watch(request.into_inner()).await?, person);
+        let control = self.changed_by(&request);
+        let messages = rights::watched(control.watch(request.into_inner()).await?, person);
         Ok(Response::new(match caller {
             Some(peer) => watch::for_manager(messages, self.consensus.store().clone(), peer),
             None => messages,

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use swarm_proto::names::file_path;
 use swarm_proto::template::{self, Sample};
 use swarm_proto::v1::{FileSpec, ObjectKind, ServiceSpec};
-use swarm_store::State;
+use swarm_store::{State, uses};
 use tonic::Status;
 
 pub(super) use self::contents::Contents;
@@ -62,8 +62,28 @@ pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Statu
     check_sizes(spec, |kind, id| state.file(kind, id)).map_err(Status::invalid_argument)
 }
 
+/// Refuses new data for a secret or config with which a service would exceed a task's budgets.
+pub(super) fn check_new_data(
+    state: &State,
+    kind: ObjectKind,
+    id: &str,
+    new: &FileSpec,
+) -> Result<(), Status> {
+    let lookup = |of: ObjectKind, file: &str| match of == kind && file == id {
+        true => Some(new),
+        false => state.file(of, file),
+    };
+    let specs = state.services().filter_map(|service| service.spec.as_ref());
+    for spec in specs.filter(|spec| uses(Some(spec), kind, id)) {
+        check_sizes(spec, lookup).map_err(|reason| {
+            Status::invalid_argument(format!("service {}: {reason}", spec.name()))
+        })?;
+    }
+    Ok(())
+}
+
 /// Checks the size of the files that a task of the service would get.
-fn check_sizes<'a>(
+pub(super) fn check_sizes<'a>(
     spec: &ServiceSpec,
     lookup: impl Fn(ObjectKind, &str) -> Option<&'a FileSpec>,
 ) -> Result<(), String> {

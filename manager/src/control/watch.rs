@@ -11,6 +11,8 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use swarm_identity::PeerIdentity;
+use swarm_identity::admission::{Quota, QuotaPermit};
+use swarm_identity::person::Need;
 use swarm_proto::KINDS;
 use swarm_proto::v1::{
     NodeRole, Object, ObjectKind, WatchAction, WatchEvent, WatchMessage, WatchRequest,
@@ -26,6 +28,13 @@ use super::{Control, redact};
 const CHUNK: usize = 256 << 10;
 /// Most values of one filter.
 const VALUES_MAX: usize = 10_000;
+/// Watches of one user who is no admin.
+const USER_WATCHES_MAX: usize = 128;
+
+/// The share of users who are no admins. It leaves a quarter of a manager's watches to admins.
+pub(super) fn user_quota() -> Quota {
+    Quota::new(USER_WATCHES_MAX, super::WATCHES_MAX / 4 * 3)
+}
 
 /// What the stream of a watch is.
 pub type MessageStream = Pin<Box<dyn Stream<Item = Result<WatchMessage, Status>> + Send>>;
@@ -49,6 +58,13 @@ pub(super) fn for_manager(
 impl Control {
     pub(super) async fn watch(&self, request: WatchRequest) -> Result<MessageStream, Status> {
         let filter = Filter::new(&request)?;
+        let user = self.person.as_ref().filter(|user| !user.has(Need::Admin));
+        let share = user.map(|user| self.user_watches.acquire(&user.author.name));
+        let share = share.transpose().map_err(|exceeded| {
+            Status::resource_exhausted(format!(
+                "too many watches: {exceeded}; close some, or use another manager"
+            ))
+        })?;
         let permit = self.watches.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted("this manager serves as many watches as it can; try another")
         })?;
@@ -81,6 +97,7 @@ impl Control {
             outgoing: VecDeque::new(),
             stopping: self.stopping.clone(),
             _permit: permit,
+            _share: share,
         };
         Ok(Box::pin(futures::stream::unfold(
             Some(watcher),
@@ -108,6 +125,7 @@ struct Watcher {
     outgoing: VecDeque<WatchMessage>,
     stopping: CancellationToken,
     _permit: OwnedSemaphorePermit,
+    _share: Option<QuotaPermit>,
 }
 
 impl Watcher {
@@ -517,5 +535,31 @@ mod tests {
         bench.control.stopping.cancel();
         let error = stream.next().await.unwrap().unwrap_err();
         assert_eq!(error.code(), Code::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn one_user_cannot_take_all_watches() {
+        use swarm_proto::v1::{PersonRole, control_server};
+        let bench = Bench::new();
+        let watch = async |name: &str, role: PersonRole| {
+            let mut user = swarm_identity::Person::admin(name);
+            user.rights.set_role(role);
+            let mut request = tonic::Request::new(WatchRequest::default());
+            let info = swarm_identity::ConnectionInfo::local(Arc::new(user));
+            request.extensions_mut().insert(info);
+            control_server::Control::watch(&bench.control, request).await
+        };
+        let mut held = Vec::new();
+        for name in ["a", "b", "c", "d", "e", "f"] {
+            for _ in 0..USER_WATCHES_MAX {
+                held.push(watch(name, PersonRole::Read).await.unwrap());
+            }
+            let refused = watch(name, PersonRole::Read).await.err().unwrap();
+            assert!(refused.message().contains("128 per client"), "{refused}");
+        }
+        assert!(watch("g", PersonRole::Read).await.is_err());
+        assert!(watch("root", PersonRole::Admin).await.is_ok());
+        held.pop();
+        assert!(watch("f", PersonRole::Read).await.is_ok());
     }
 }

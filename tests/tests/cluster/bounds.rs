@@ -89,6 +89,7 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
     refuse(&["--config=big", &a, &b, &c], "add up to more than 8 MiB")?;
 
     let served = [
+        "--replicas=10",
         "--config=big",
         "--config=label",
         &a,
@@ -97,7 +98,7 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
         "sleep",
         "1000",
     ];
-    timed("served", || cluster.service("h1", "web", 1, &served))?;
+    timed("served", || cluster.service("h1", "web", 10, &served))?;
     let size = cluster.sh("h1", "web.1", "cat /a /b | wc -c")?;
     ensure!(size.trim() == "8191992", "{size}");
     let update = [
@@ -108,6 +109,8 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
         &label,
         "web",
     ];
+    refused(&cluster, &update, too_large)?;
+    let update = ["config", "update", "largest", "/etc/swarm/bomb"];
     refused(&cluster, &update, too_large)?;
     check_growth(&cluster, before)
 }

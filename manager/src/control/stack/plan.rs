@@ -17,7 +17,9 @@ use swarm_store::{ProposeError, State};
 use tonic::Status;
 
 use super::super::files::is_replaced;
-use super::super::{create, error, expecting, network, remove, service, update, validate};
+use super::super::{
+    create, error, expecting, network, references, remove, service, update, validate,
+};
 use crate::clock::{since_epoch, timestamp};
 
 /// The label that says to which stack an object belongs: Docker's.
@@ -446,6 +448,13 @@ impl Planner<'_> {
         for id in std::mem::take(&mut self.renewed) {
             if let Some(old) = self.state.service(&id) {
                 let new = service::with_new_tasks(old);
+                if let Some(spec) = &new.spec {
+                    references::check_sizes(spec, |kind, id| self.state.file(kind, id)).map_err(
+                        |reason| {
+                            Status::invalid_argument(format!("service {}: {reason}", spec.name()))
+                        },
+                    )?;
+                }
                 self.act(vec![update(object::Object::Service(new))])?;
             }
         }
