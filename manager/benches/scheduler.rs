@@ -53,7 +53,10 @@ const SHAPES: [Shape; 12] = [
 const BATCH: usize = 2_000;
 
 fn main() {
-    let wanted: Option<String> = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
+    let wanted: Option<String> = std::env::args_os()
+        .skip(1)
+        .filter_map(|arg| arg.into_string().ok())
+        .find(|arg| !arg.starts_with('-'));
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     println!("load average before: {}", load.trim());
     println!(

@@ -745,6 +745,7 @@ async fn a_node_that_was_removed_stops_its_tasks_and_can_still_leave() {
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "a test")]
 async fn on_start_containers_of_unknown_tasks_are_removed_and_those_of_persons_stay() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);

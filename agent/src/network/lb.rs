@@ -257,6 +257,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
+    #[expect(clippy::disallowed_methods, reason = "a test")]
     fn a_new_connection_from_the_port_of_a_stale_one_is_not_forgotten() {
         let test = || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("it needs root");

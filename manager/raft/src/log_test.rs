@@ -198,6 +198,7 @@ async fn another_data_key_is_refused_with_file_and_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::disallowed_methods, reason = "a test")]
 async fn a_log_that_lost_its_end_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::random();

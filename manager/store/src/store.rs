@@ -377,6 +377,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "a test")]
     fn who_has_seen_a_change_sees_it_in_the_state() {
         const COMMITS: u64 = 3000;
         let store = store();

@@ -323,6 +323,7 @@ impl Host {
         self.identity.replace(renewed).unwrap();
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a test")]
     pub(crate) fn kill(&mut self) {
         let (runtime, node) = self.running.take().unwrap();
         drop(node);
