@@ -107,6 +107,11 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
         .await
     {
         Ok(found) => show_adopted(found.get_ref(), dry_run),
+        // The findings to review, one per line.
+        Err(status) if flags.finish && status.code() == tonic::Code::FailedPrecondition => {
+            let text = Failure::from(status).text().unwrap_or_default();
+            Err(Failure::Lines(text.lines().map(str::to_owned).collect()))
+        }
         Err(status) if flags.finish => Err(status.into()),
         // It gathers nothing.
         Err(_) => go_on_alone(flags, daemon).await,

@@ -522,7 +522,8 @@ impl Node {
             if text.len() + finding.len() > FINDINGS_SHOWN_MAX {
                 break;
             }
-            text = format!("{text}\n{finding}");
+            // The client prints each line of this error, and a worker chooses parts of a finding.
+            text = format!("{text}\n{}", swarm_text::escape(finding));
             reviewed.insert(finding.clone());
             shown += 1;
         }

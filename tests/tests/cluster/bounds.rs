@@ -14,14 +14,14 @@ const MANAGER: &str = "172.30.99.1";
 const GROWTH_MAX: u64 = 50_000;
 
 /// Peak resident memory of h1's `swarmd`, in kB.
-fn peak_memory(cluster: &Cluster) -> Result<u64> {
+pub(crate) fn peak_memory(cluster: &Cluster) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", cluster.swarmd("h1")?))?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let peak = peak.context("no VmHWM")?;
     Ok(peak.trim_end_matches("kB").trim().parse()?)
 }
 
-fn check_growth(cluster: &Cluster, before: u64) -> Result<()> {
+pub(crate) fn check_growth(cluster: &Cluster, before: u64) -> Result<()> {
     let growth = peak_memory(cluster)?.saturating_sub(before);
     eprintln!("peak memory: {before} kB, then {growth} kB more");
     ensure!(growth < GROWTH_MAX, "peak memory grew by {growth} kB");

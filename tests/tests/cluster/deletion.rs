@@ -4,6 +4,8 @@ use anyhow::{Result, ensure};
 use swarm_tests::cluster::{Cluster, PATIENCE};
 use swarm_tests::lab::wait_until;
 
+use crate::bounds::{check_growth, peak_memory};
+
 /// Tries every way to remove the volume `name`, and prints how many volumes are dangling.
 fn try_removing(name: &str) -> String {
     format!(
@@ -107,6 +109,7 @@ fn a_tree_100_000_levels_deep_is_served_or_refused() -> Result<()> {
     let volume = cluster.host_sh("h1", "echo /var/lib/swarm/volumes/*/_data")?;
     nest(&cluster, layer.trim())?;
     nest(&cluster, volume.trim())?;
+    let memory = peak_memory(&cluster)?;
     let refused = |command: &str| format!("{command} 2>&1 >/dev/null | grep -c 'too many levels'");
     let docker = "docker -H unix:///run/swarm/docker.sock";
     cluster.expect(
@@ -134,7 +137,7 @@ fn a_tree_100_000_levels_deep_is_served_or_refused() -> Result<()> {
         Ok(cluster.host_sh("h1", left)?.is_empty().then_some(()))
     })?;
     ensure!(swarm_tests::lab::alive(daemon.as_raw()));
-    Ok(())
+    check_growth(&cluster, memory)
 }
 
 #[test]

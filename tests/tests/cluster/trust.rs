@@ -273,7 +273,7 @@ fn privileged_services_are_shown_before_they_are_adopted() -> Result<()> {
         &cluster,
         "h2",
         "swarm recover --finish --force",
-        "Privileged: global service root from h3",
+        "\nPrivileged: global service root from h3",
     )?;
     let said = sh(&cluster, "h2", "swarm recover")?;
     for expected in [
