@@ -1,5 +1,7 @@
 //! Persons' own containers with real programs, images, volumes and networks. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::process::Command;

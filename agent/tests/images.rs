@@ -1,5 +1,7 @@
 //! Pulling, unpacking and dropping images, from a registry that is honest or not. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::collections::BTreeMap;

@@ -1,5 +1,7 @@
 //! What a program inside a container sees, may do and cannot do: as in Docker Engine, and never weaker. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::fs;

@@ -1,5 +1,7 @@
 //! Images as the world's builders write them, run. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::fs;

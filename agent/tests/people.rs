@@ -1,5 +1,7 @@
 //! Images as people use them, against a real registry's protocol and archives. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use futures::StreamExt;

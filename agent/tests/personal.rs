@@ -1,5 +1,7 @@
 //! People's own containers against a real kernel: started again, joined, paused, looked into. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::fs;

@@ -1,5 +1,7 @@
 //! The built-in runtime against real kernels, images and registries. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! What is read and written, and what never answers. Needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod support;
 
 use std::time::Duration;

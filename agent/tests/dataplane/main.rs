@@ -1,5 +1,7 @@
 //! The real dataplane in the real kernel. Each "host" is a network namespace; needs root.
 
+#![allow(clippy::disallowed_methods, reason = "tests may panic")]
+
 mod bridges;
 mod drain;
 mod ingress;
