@@ -100,7 +100,7 @@ pub(crate) enum Slot {
     /// One of its node's connections.
     Node { _permit: Arc<QuotaPermit> },
     /// It has no certificate, and stays in the listener's pool.
-    Anonymous(Weak<Ticket>),
+    Anonymous(Weak<Ticket>, Arc<crate::read_budget::OpenBodies>),
 }
 
 impl ConnectionInfo {
@@ -127,7 +127,7 @@ pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
 pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
     let info = request.extensions().get::<ConnectionInfo>();
     match info.and_then(|info| info._place.as_ref()) {
-        Some(Slot::Anonymous(ticket)) => Weak::clone(ticket),
+        Some(Slot::Anonymous(ticket, _)) => Weak::clone(ticket),
         _ => Weak::new(),
     }
 }

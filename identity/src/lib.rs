@@ -18,6 +18,7 @@ pub mod join;
 pub mod keystore;
 pub mod net;
 pub mod person;
+mod read_budget;
 pub mod renew;
 pub mod seal;
 pub mod server;

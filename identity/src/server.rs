@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::stream::{self, Stream};
+use http_body_util::BodyExt as _;
 use swarm_proto::v1::NodeRole;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -34,12 +35,10 @@ use crate::cert::Leaf;
 use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, move_here};
 use crate::person::Person;
+use crate::read_budget::ReadBudget;
 
 /// Wait after a failed accept (out of file descriptors): it would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Bytes that a client without a certificate may send on one connection: twice the largest request to the CA.
-const ANONYMOUS_BYTES_MAX: usize = 128 << 10;
 
 /// Bounds of a TLS listener.
 #[derive(Clone, Debug)]
@@ -76,12 +75,18 @@ type CountRequests = MapRequestLayer<fn(Request) -> Request>;
 /// Counts the requests of clients without a certificate: each one holds memory until it ends.
 fn count_request(request: Request) -> Request {
     let info = request.extensions().get::<ConnectionInfo>();
-    if let Some(Slot::Anonymous(ticket)) = info.and_then(|info| info._place.as_ref())
-        && let Some(ticket) = ticket.upgrade()
-    {
+    let Some(Slot::Anonymous(ticket, bodies)) = info.and_then(|info| info._place.as_ref()) else {
+        return request;
+    };
+    if let Some(ticket) = ticket.upgrade() {
         ticket.count_request();
     }
-    request
+    let open = bodies.open();
+    let hold = move |frame| {
+        let _held = &open;
+        frame
+    };
+    request.map(|body| tonic::body::Body::new(body.map_frame(hold)))
 }
 
 /// A gRPC server with the bounds that all of ours have: probes of silent
@@ -260,9 +265,12 @@ fn admit(
             let anonymous = Anonymous {
                 evicted: Box::pin(ticket.evicted()),
                 ticket: Arc::new(ticket),
-                received: 0,
+                budget: ReadBudget::default(),
             };
-            let slot = Slot::Anonymous(Arc::downgrade(&anonymous.ticket));
+            let slot = Slot::Anonymous(
+                Arc::downgrade(&anonymous.ticket),
+                Arc::clone(&anonymous.budget.bodies),
+            );
             (slot, Some(anonymous))
         }
     };
@@ -369,7 +377,7 @@ pub struct Connection {
 struct Anonymous {
     ticket: Arc<Ticket>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
-    received: usize,
+    budget: ReadBudget,
 }
 
 #[derive(Debug)]
@@ -385,14 +393,11 @@ impl Connection {
         &self.info
     }
 
-    /// Fails once a connection without a certificate is evicted or has sent too much, and wakes `cx` at its eviction.
+    /// Fails once a connection without a certificate is evicted, and wakes `cx` at its eviction.
     fn check_bounds(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some(anonymous) = &mut self.anonymous else {
             return Ok(());
         };
-        if anonymous.received > ANONYMOUS_BYTES_MAX {
-            return Err(io::Error::other("too much data without a certificate"));
-        }
         match anonymous.evicted.as_mut().poll(cx) {
             Poll::Ready(()) => Err(eviction()),
             Poll::Pending => Ok(()),
@@ -452,13 +457,16 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_bounds(cx)?;
+        if let Some(anonymous) = &mut self.anonymous {
+            std::task::ready!(anonymous.budget.poll_ready(cx));
+        }
         let before = buf.filled().len();
         let read = match &mut self.stream {
             Either::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
             Either::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
         };
         if let Some(anonymous) = &mut self.anonymous {
-            anonymous.received += buf.filled().len() - before;
+            anonymous.budget.spend(buf.filled().len() - before);
         }
         read
     }

@@ -142,7 +142,7 @@ async fn manager_with(limits: Limits, layer: AuthorizeLayer, role: NodeRole) -> 
     };
     let serve = grpc_server()
         .layer(layer)
-        .add_service(CaServer::new(ca))
+        .add_service(CaServer::new(ca).max_decoding_message_size(64 << 10))
         .add_service(LivenessServer::new(TestLiveness))
         .serve_with_incoming(listener.incoming());
     let server = AbortOnDropHandle::new(tokio::spawn(async move { serve.await.unwrap() }));
@@ -271,9 +271,14 @@ async fn a_connection_without_a_certificate_is_bounded_in_requests_and_bytes() {
         csr_pem: vec![b'a'; 1 << 20].into(),
         ..IssueCertificateRequest::default()
     };
-    client().issue_certificate(large).await.unwrap_err();
+    // Each is refused with its reason, and the connection survives.
+    let mut one = client();
+    for _ in 0..3 {
+        let error = one.issue_certificate(large.clone()).await.unwrap_err();
+        assert_eq!(error.code(), Code::OutOfRange, "{error}");
+    }
     assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
-    client().get_root_ca(GetRootCaRequest {}).await.unwrap();
+    one.get_root_ca(GetRootCaRequest {}).await.unwrap();
 }
 
 #[tokio::test]
