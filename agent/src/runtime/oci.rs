@@ -410,10 +410,13 @@ impl Runtime for OciRuntime {
         for owner in found {
             if let Ok(dir) = self.existing(&owner) {
                 let state = self.state(&owner, &dir);
-                // By the marker, not by the record: the agent removes a task's container that it does not know.
-                let owner = match personal::is_laid_out(&dir) {
-                    true => Owner::Container(owner.as_str().into()),
-                    false => owner,
+                let owner = match record::load(&dir) {
+                    Ok(shim) => shim.owner(),
+                    // It must not pass for a task's: the agent removes those that it does not know.
+                    Err(_) if personal::is_laid_out(&dir) => {
+                        Owner::Container(owner.as_str().into())
+                    }
+                    Err(_) => owner,
                 };
                 containers.push(Container { owner, state });
                 continue;
