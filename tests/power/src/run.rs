@@ -95,12 +95,22 @@ impl Seen {
     }
 }
 
+/// Moves this thread to a private mount namespace. Otherwise a namespace that another test creates meanwhile gets a copy
+/// of each FUSE mount, and unmounting waits until that test ends.
+fn isolate_mounts() -> nix::Result<()> {
+    use nix::mount::{MsFlags, mount};
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
+    let none = None::<&str>;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)
+}
+
 impl Run {
     /// Cuts the power as often as it is told to.
     ///
     /// # Errors
     /// Something that must hold did not; the message says which seed to replay.
     pub fn of(&self, kind: Kind) -> Result<Seen> {
+        isolate_mounts().context("creating a mount namespace: this needs root")?;
         let mut dice = StdRng::seed_from_u64(self.seed);
         let mut seen = Seen::default();
         while seen.cuts < self.cuts {
