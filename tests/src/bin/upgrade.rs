@@ -165,13 +165,17 @@ fn upgrade(cluster: &mut Cluster, host: &str, to: &Path) -> Result<()> {
 fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
     let others: Vec<&str> = MANAGERS.into_iter().filter(|name| *name != host).collect();
     cluster.stop(host)?;
-    // An election on a busy machine fails a write.
-    wait_until(PATIENCE * 5, "the log has moved on", || {
-        let leader = cluster.leader(others[0])?;
-        let intervals = (0..BEYOND_THE_LOG).map(|entry| OFTEN - entry % 2);
-        let intervals = intervals.chain([NEVER]);
-        cluster.set_snapshot_intervals(&leader, intervals).map(Some)
-    })?;
+    // In batches: an election on a busy machine fails a write, and only its batch is repeated.
+    let write = |intervals: &[u64]| {
+        wait_until(PATIENCE, "the log has moved on", || {
+            let leader = cluster.leader(others[0])?;
+            let written = cluster.set_snapshot_intervals(&leader, intervals.iter().copied());
+            written.map(Some)
+        })
+    };
+    let intervals: Vec<u64> = (0..BEYOND_THE_LOG).map(|entry| OFTEN - entry % 2).collect();
+    intervals.chunks(100).try_for_each(write)?;
+    write(&[NEVER])?;
     cluster.start(host)?;
     wait_until(
         PATIENCE,
