@@ -34,7 +34,8 @@ const BEYOND_THE_LOG: u64 = 2_000 + 2 * OFTEN;
 /// The `probe` service: logs a line, and exits with status 0 on its stop signal only.
 const PROBE: &str = "trap 'exit 0' USR1; echo started; while :; do sleep 1000 & wait; done";
 /// Prints everything that confines a process.
-const CONFINEMENT: &str = "id; pwd; grep -E '^(Cap|Seccomp:|NoNewPrivs)' /proc/self/status";
+const CONFINEMENT: &str =
+    "id -u; id -G; pwd; grep -E '^(Cap|Seccomp:|NoNewPrivs)' /proc/self/status";
 
 fn main() -> Result<()> {
     let args = Args::parse();
