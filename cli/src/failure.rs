@@ -6,8 +6,6 @@ use std::path::Path;
 use http::StatusCode;
 use tonic::Status;
 
-use crate::output::Text;
-
 /// The daemon has answered before, or the command would not have begun.
 const GONE: &str = "The connection to the swarm daemon has ended: swarmd has stopped or was restarted. What was asked for may have been done; look before you ask again.";
 
@@ -67,14 +65,6 @@ impl Failure {
             Self::Plain(text) => Some(text.clone()),
             Self::Lines(lines) => Some(lines.join("; ")),
             Self::Exit(_) => None,
-        }
-    }
-
-    /// What is printed on standard error.
-    pub fn report(&self) -> Text {
-        match self {
-            Self::Lines(lines) => lines.iter().collect(),
-            other => other.text().into_iter().collect(),
         }
     }
 

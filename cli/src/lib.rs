@@ -168,7 +168,7 @@ pub fn main() -> ExitCode {
     match runtime.block_on(run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::eprint(&failure.report());
+            output::report(&failure);
             ExitCode::from(failure.code())
         }
     }

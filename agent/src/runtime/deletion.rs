@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use tokio::sync::oneshot;
 
-use super::images::store::remove_tree;
+use super::tree::remove_tree;
 use crate::timing::DELETION_WAIT;
 
 /// Starts deleting `paths` on a detached thread, which does not delay the end of the process. Failures are logged.

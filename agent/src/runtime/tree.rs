@@ -154,6 +154,19 @@ fn open_child(dir: impl AsFd, name: &Path) -> nix::Result<OwnedFd> {
     openat2(dir, name, how)
 }
 
+/// Removes a file or a directory tree. Succeeds if `path` does not exist.
+pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
+    let result = match std::fs::symlink_metadata(path) {
+        Ok(meta) if meta.is_dir() => remove(path),
+        Ok(_) => std::fs::remove_file(path),
+        Err(err) => Err(err),
+    };
+    match result {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other.map_err(|err| named(path, err)),
+    }
+}
+
 /// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
 ///
 /// A subtree below [`OPEN_LEVELS`] is first renamed to the top. The walk never opens `..`, which a running container can

@@ -54,6 +54,14 @@ pub fn eprint(text: &Text) {
     let _ = std::io::stderr().lock().write_all(text.as_bytes());
 }
 
+/// Writes the message of a failed command to standard error.
+pub fn report(failure: &Failure) {
+    eprint(&match failure {
+        Failure::Lines(lines) => lines.iter().collect(),
+        other => other.text().into_iter().collect(),
+    });
+}
+
 /// Writes exactly one line to standard error.
 pub fn warn(text: &str) {
     eprint(&Text::from_iter([text]));

@@ -466,7 +466,7 @@ impl Puller {
                 .and_then(|borrowed| Ok(store.keep_layer(&dir, &diff_id, &borrowed)?));
             // Unpacked or useless: in both cases the archive has done its work.
             let _ = std::fs::remove_file(&part);
-            let _ = super::store::remove_tree(&dir);
+            let _ = crate::runtime::tree::remove_tree(&dir);
             result
         })
         .await
@@ -498,7 +498,7 @@ impl Puller {
             let dir = store.new_layer()?;
             let result = layer::unpack(file, &dir.join("fs"), &diff_id, limit)
                 .and_then(|borrowed| Ok(store.keep_layer(&dir, &diff_id, &borrowed)?));
-            let _ = super::store::remove_tree(&dir);
+            let _ = crate::runtime::tree::remove_tree(&dir);
             result
         });
         let unpacked = unpacked.await.expect("unpacking does not panic");

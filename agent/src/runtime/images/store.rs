@@ -27,7 +27,7 @@ use sha2::{Digest, Sha256};
 use super::borrowed::{self, Borrowed, Layer};
 use crate::runtime::RuntimeError;
 use crate::runtime::spec::bundle::ImageConfig;
-use crate::runtime::tree;
+use crate::runtime::tree::{self, remove_tree};
 
 /// Lower directories of one mount, as overlayfs limits them.
 pub(crate) const MAX_LAYERS: usize = 500;
@@ -457,19 +457,6 @@ pub(crate) fn parse_digest(digest: &str) -> Option<&str> {
 
 pub(crate) fn digest_of(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
-}
-
-/// Removes a file or a directory with all in it; gone already is fine.
-pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
-    let result = match fs::symlink_metadata(path) {
-        Ok(meta) if meta.is_dir() => tree::remove(path).map_err(|err| at(path, err)),
-        Ok(_) => fs::remove_file(path),
-        Err(err) => Err(err),
-    };
-    match result {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
 }
 
 pub(crate) fn sync_dir(path: &Path) -> io::Result<()> {

@@ -24,11 +24,12 @@ use crate::runtime::images::pull::{Puller, blocking, parse, short};
 use crate::runtime::images::push::push;
 use crate::runtime::images::registry::RegistryError;
 use crate::runtime::images::store::{
-    ImageRecord, ImageStore, digest_of, parse_digest, remove_tree, topmost_once,
+    ImageRecord, ImageStore, digest_of, parse_digest, topmost_once,
 };
 use crate::runtime::personal::ByteStream;
 use crate::runtime::shim::record;
 use crate::runtime::spec::bundle::ImageConfig;
+use crate::runtime::tree::remove_tree;
 use crate::runtime::{ContainerState, RuntimeError};
 
 /// Lines about a pull on their way.

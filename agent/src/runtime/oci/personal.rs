@@ -20,13 +20,14 @@ use crate::runtime::files::changes;
 use crate::runtime::files::pack::{self, Packer};
 use crate::runtime::files::view::{self, View};
 use crate::runtime::images::layer::{self, LayerError, Rules};
-use crate::runtime::images::store::{remove_tree, sync_dir};
+use crate::runtime::images::store::sync_dir;
 use crate::runtime::personal::{
     ByteStream, Change, ContainerStats, PathStat, PersonalRuntime, ProcessTable, UnpackOptions,
 };
 use crate::runtime::shim::record::{self, names};
 use crate::runtime::shim::rootfs;
 use crate::runtime::spec::options;
+use crate::runtime::tree::remove_tree;
 use crate::runtime::{
     ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats, tree,
 };

@@ -11,8 +11,8 @@ use super::{OciEngine, OciRuntime};
 use crate::owner::Owner;
 use crate::process::{everybody, kill_family};
 use crate::runtime::images::pull::blocking;
-use crate::runtime::images::store::remove_tree;
 use crate::runtime::shim::record::{self, names};
+use crate::runtime::tree::remove_tree;
 use crate::runtime::{RuntimeError, cgroup, deletion};
 use crate::timing::SHIM_MAX;
 
