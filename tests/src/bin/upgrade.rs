@@ -50,6 +50,7 @@ fn main() -> Result<()> {
     let mut cluster = Cluster::of(Lab::up(&config)?);
     form(&cluster)?;
     create_services(&cluster)?;
+    extend_heartbeat(&cluster, &to)?;
     create_history(&cluster)?;
     let before = containers(&cluster)?;
     let confined = confinement(&cluster, &before)?;
@@ -91,22 +92,23 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Forms the cluster with a heartbeat period that lets an unoptimized `swarmd` restart on a busy machine.
 fn form(cluster: &Cluster) -> Result<()> {
     let addr = cluster.addr("h1")?;
-    let init = [
-        "init",
-        "--dispatcher-heartbeat=10s",
-        "--advertise-addr",
-        addr,
-    ];
-    cluster.swarm("h1", &init)?;
+    cluster.swarm("h1", &["init", "--advertise-addr", addr])?;
     for (host, role) in [("h2", "manager"), ("h3", "manager"), (WORKER, "worker")] {
         let token = cluster.swarm("h1", &["join-token", "-q", role])?;
         let manager = format!("{addr}:2377");
         cluster.swarm(host, &["join", "--token", token.trim(), &manager])?;
     }
     cluster.wait_ready(PATIENCE)
+}
+
+/// The first upgrade step of the manual, with the new CLI against the old manager: gives the nodes time to restart.
+fn extend_heartbeat(cluster: &Cluster, to: &Path) -> Result<()> {
+    let swarm = to.join("swarm");
+    let update = "cluster update --dispatcher-heartbeat 10s";
+    cluster.host_sh("h1", &format!("'{}' {update}", swarm.display()))?;
+    Ok(())
 }
 
 fn create_services(cluster: &Cluster) -> Result<()> {
