@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::atomic::Ordering;
 
 use swarm_proto::v1::{ContainerSpec, HostOptions, LogDriver, Mount, MountType};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use super::{OciEngine, OciRuntime, etc};
@@ -308,7 +308,7 @@ impl OciRuntime {
             .map_err(|err| failed(format!("{}: {err}", self.config.shim_exe.display())))?;
         if let Some(mut stdin) = child.stdin.take() {
             // If it does not read, it says why.
-            let _ = stdin.write_all(&files::encode(files)).await;
+            let _ = files::send(files, &mut stdin).await;
         }
         let mut stdout = child.stdout.take().expect("piped");
         let stderr = child.stderr.take().expect("piped");

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::runtime::ContainerFile;
 
@@ -25,15 +26,22 @@ struct Sent<'a> {
     data: &'a [u8],
 }
 
-/// What the shim reads.
-pub(crate) fn encode(files: &[ContainerFile]) -> Vec<u8> {
-    let files = files.iter().map(|file| Sent {
-        uid: file.uid,
-        gid: file.gid,
-        mode: file.mode,
-        data: &file.data,
-    });
-    postcard::to_stdvec(&files.collect::<Vec<_>>()).expect("plain data")
+/// Writes what the shim reads: a `Vec<Sent>` in postcard's format.
+///
+/// Serde would copy the data one byte at a time, so only the headers go through it.
+pub(crate) async fn send(
+    files: &[ContainerFile],
+    out: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
+    let count = postcard::to_stdvec(&files.len()).expect("an integer");
+    out.write_all(&count).await?;
+    for file in files {
+        let header = (file.uid, file.gid, file.mode, file.data.len());
+        let header = postcard::to_stdvec(&header).expect("integers");
+        out.write_all(&header).await?;
+        out.write_all(&file.data).await?;
+    }
+    Ok(())
 }
 
 /// Reads the files from standard input, and puts them into a new file system at `target`.
@@ -63,4 +71,63 @@ fn write(target: &Path, files: &[Sent<'_>]) -> io::Result<()> {
         file.set_permissions(Permissions::from_mode(sent.mode))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use super::*;
+
+    /// Records the bytes, and the address of each buffer that they came from.
+    #[derive(Default)]
+    struct Recorder {
+        bytes: Vec<u8>,
+        sources: Vec<usize>,
+    }
+
+    impl AsyncWrite for Recorder {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            buf: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.bytes.extend_from_slice(buf);
+            self.sources.push(buf.as_ptr().addr());
+            Poll::Ready(Ok(buf.len()))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn files_are_sent_in_the_shims_format_without_a_copy() {
+        let files = [0, 1, 128, 20_000].map(|size: usize| ContainerFile {
+            target: String::new(),
+            uid: 70_000,
+            gid: 1,
+            mode: 0o444,
+            data: vec![0xff_u8; size].into(),
+        });
+        let mut out = Recorder::default();
+        send(&files, &mut out).await.unwrap();
+        let expected = files.iter().map(|file| Sent {
+            uid: file.uid,
+            gid: file.gid,
+            mode: file.mode,
+            data: &file.data,
+        });
+        let expected: Vec<Sent<'_>> = expected.collect();
+        assert_eq!(out.bytes, postcard::to_stdvec(&expected).unwrap());
+        for file in &files[1..] {
+            assert!(out.sources.contains(&file.data.as_ptr().addr()), "{file:?}");
+        }
+    }
 }
