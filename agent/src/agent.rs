@@ -27,7 +27,9 @@ use super::session::reporter::Reporter;
 use super::session::request::Request;
 use super::tasks::board::Board;
 pub use super::tasks::board::TaskView;
-use super::tasks::driver::{Deps, expand};
+use super::tasks::driver::Deps;
+pub use super::tasks::expanded::EnvTemplate;
+use super::tasks::expanded::expand;
 use super::tasks::spec::{container_spec, own_place, sandbox_spec};
 use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::attachments::{self, Attachments};
@@ -131,6 +133,7 @@ async fn adopt_volumes(
     let node = config.description.borrow().clone();
     let tasks: Vec<Arc<Task>> = (adopted.iter())
         .filter_map(|adopted| expand(&config.node_id, &node, &adopted.task).ok())
+        .map(|expanded| expanded.task)
         .collect();
     config.volumes.adopt(&tasks).await;
     let owners: BTreeSet<&Owner> = containers.iter().map(|found| &found.owner).collect();
@@ -230,6 +233,7 @@ impl Agent {
         for task in &adopted {
             let view = TaskView {
                 task: task.task.clone(),
+                env_template: None,
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
             };
@@ -443,6 +447,7 @@ impl Agent {
                 .map(|task| TaskView {
                     status: task.status.clone().unwrap_or_default(),
                     task: Arc::new(task),
+                    env_template: None,
                     running: false,
                 }),
         );

@@ -76,6 +76,7 @@ fn asked_again(container: Container) -> Value {
         docker_id: "c".repeat(64),
         container: Arc::new(container),
         task: None,
+        env_template: None,
     };
     let mut shown = show::inspect(&view, &BTreeMap::new(), &[], None, Path::new("/data"));
     let mut body = shown["Config"].take();

@@ -20,6 +20,8 @@ pub const TASK_TEMPLATES_MAX: usize = 8 << 20;
 pub const TASK_FILES_MAX: usize = 32 << 20;
 /// Characters of the user's text that an error quotes.
 const EXCERPT_MAX: usize = 100;
+/// How errors name an entry of the environment.
+const VARIABLE: &str = "environment variable";
 
 /// What can be asked for, for people who asked for something else.
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Node.Hostname, \
@@ -83,29 +85,84 @@ impl Sample {
 /// # Errors
 /// The first text with an unknown placeholder, or at which the spec exceeds [`SPEC_MAX`].
 pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), String> {
-    let mut left = SPEC_MAX;
-    let mut fill = |what: &str, text: &mut String| {
-        if text.contains("{{") {
-            let template = Template {
-                text,
-                from,
-                find: None,
-            };
-            let filled = template.expand(left);
-            *text = filled.map_err(|error| format!("{what} {:?}: {error}", excerpt(text)))?;
-            left -= text.len();
-        }
-        Ok::<(), String>(())
+    expand_except_env(spec, from)?;
+    expand_env(&mut spec.env, from)
+}
+
+/// Like [`expand`], but only measures the environment. Returns the expanded size of the variables with placeholders.
+///
+/// # Errors
+/// As [`expand`].
+pub fn expand_except_env(
+    spec: &mut ContainerSpec,
+    from: Placeholders<'_>,
+) -> Result<usize, String> {
+    let mut texts = SpecTexts {
+        from,
+        left: SPEC_MAX,
     };
-    fill("hostname", &mut spec.hostname)?;
-    for variable in &mut spec.env {
-        fill("environment variable", variable)?;
+    texts.fill("hostname", &mut spec.hostname)?;
+    let mut env_size = 0;
+    for variable in &spec.env {
+        env_size += texts.measure(VARIABLE, variable)?;
     }
     for mount in &mut spec.mounts {
-        fill("mount source", &mut mount.source)?;
-        fill("mount target", &mut mount.target)?;
+        texts.fill("mount source", &mut mount.source)?;
+        texts.fill("mount target", &mut mount.target)?;
+    }
+    Ok(env_size)
+}
+
+/// Fills in the placeholders that [`expand_except_env`] leaves.
+///
+/// # Errors
+/// As [`expand`].
+pub fn expand_env(env: &mut [String], from: Placeholders<'_>) -> Result<(), String> {
+    let mut texts = SpecTexts {
+        from,
+        left: SPEC_MAX,
+    };
+    for variable in env {
+        texts.fill(VARIABLE, variable)?;
     }
     Ok(())
+}
+
+/// The budget that the texts of one spec share. Texts without placeholders do not count.
+struct SpecTexts<'a> {
+    from: Placeholders<'a>,
+    left: usize,
+}
+
+impl SpecTexts<'_> {
+    /// Takes the expanded size of `text` from the budget, and returns it.
+    fn measure(&mut self, what: &str, text: &str) -> Result<usize, String> {
+        if !text.contains("{{") {
+            return Ok(0);
+        }
+        let template = Template {
+            text,
+            from: self.from,
+            find: None,
+        };
+        let size = template.measure(self.left);
+        let size = size.map_err(|error| format!("{what} {:?}: {error}", excerpt(text)))?;
+        self.left -= size;
+        Ok(size)
+    }
+
+    fn fill(&mut self, what: &str, text: &mut String) -> Result<(), String> {
+        if text.contains("{{") {
+            let size = self.measure(what, text)?;
+            let template = Template {
+                text,
+                from: self.from,
+                find: None,
+            };
+            *text = template.build(size)?;
+        }
+        Ok(())
+    }
 }
 
 /// Fills in the placeholders of a secret or config. `find` gets "env", "secret" or "config", and a name.
@@ -114,7 +171,8 @@ pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), St
 /// The first placeholder that is unknown or has no value, or the result exceeds [`FILE_MAX`].
 pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<String, String> {
     let find = Some(find);
-    Template { text, from, find }.expand(FILE_MAX)
+    let template = Template { text, from, find };
+    template.build(template.measure(FILE_MAX)?)
 }
 
 /// Returns the length of what [`fill`] would return, without building it.
@@ -167,8 +225,9 @@ impl Template<'_, '_> {
         format!("{what} to more than {limit} MiB: use fewer placeholders, or smaller values")
     }
 
-    fn expand(&self, budget: usize) -> Result<String, String> {
-        let mut out = String::with_capacity(self.measure(budget)?);
+    /// Builds the expansion; `size` is the result of [`Self::measure`].
+    fn build(&self, size: usize) -> Result<String, String> {
+        let mut out = String::with_capacity(size);
         self.render(&mut |piece| {
             out.push_str(piece);
             Ok(())

@@ -335,6 +335,28 @@ async fn an_assigned_task_runs_and_its_revision_is_acknowledged() {
 }
 
 #[tokio::test]
+async fn only_the_container_gets_the_expanded_environment() {
+    let rig = Rig::new().await;
+    let env = ["A={{.Service.Name}}", "B=plain"];
+    let mut templated = task("a", 1, TaskState::Running);
+    let spec = templated.spec.as_mut().unwrap().container.as_mut().unwrap();
+    spec.env = env.map(str::to_owned).to_vec();
+    spec.hostname = "web-{{.Task.Slot}}".to_owned();
+    rig.manager
+        .offer(1, vec![network(), Change::Task(templated)]);
+    let agent = rig.agent().await;
+    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    let created = rig.runtime.state().containers["a"].config.spec.env.clone();
+    assert_eq!(created, ["A=web", "B=plain"]);
+    let view = agent.find_task("a").unwrap();
+    let kept = container_spec(&view.task).unwrap();
+    assert_eq!(kept.env, env);
+    assert_eq!(kept.hostname, "web-1");
+    assert_eq!(view.env_template.unwrap().expand().unwrap(), created);
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn a_removed_task_leaves_nothing_and_takes_its_network_along() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
@@ -430,6 +452,7 @@ fn of_a_service_that_crashes_the_last_one_that_ran_is_meant() {
         };
         TaskView {
             task: Arc::new(task),
+            env_template: None,
             status,
             running: state == TaskState::Running,
         }

@@ -160,6 +160,7 @@ pub(crate) fn view(container: Arc<Container>) -> ContainerView {
         docker_id: docker_id(&container.id),
         container,
         task: None,
+        env_template: None,
     }
 }
 

@@ -114,12 +114,17 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         docker_id: docker_id(&task.id),
         container: Arc::new(container),
         task: Some(task.clone()),
+        env_template: view.env_template.clone(),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use swarm_proto::NodeId;
+    use swarm_proto::v1::{NodeDescription, Task, TaskStatus};
+
     use super::*;
+    use crate::tasks::expanded::expand;
 
     #[test]
     fn people_are_told_of_a_task_as_of_a_container() {
@@ -130,5 +135,27 @@ mod tests {
         // However much was missed.
         assert_eq!(told(None, Some(Exited)), ["create", "start", "die"]);
         assert!(told(Some(Running), Some(Running)).is_empty());
+    }
+
+    #[test]
+    fn a_view_expands_the_environment_only_on_request() {
+        let env = ["A={{.Node.Hostname}} {{.Node.ID}}", "B={{\"{{\"}}"];
+        let mut task = Task::default();
+        let spec = task.spec.get_or_insert_default();
+        spec.container.get_or_insert_default().env = env.map(str::to_owned).to_vec();
+        let node = NodeDescription {
+            hostname: "host".to_owned(),
+            ..NodeDescription::default()
+        };
+        let expanded = expand(&NodeId::from("n1"), &node, &Arc::new(task)).unwrap();
+        let view = view_of_task(&TaskView {
+            task: expanded.task,
+            env_template: expanded.env,
+            status: TaskStatus::default(),
+            running: true,
+        });
+        let view = view.unwrap();
+        assert_eq!(view.container.spec.as_ref().unwrap().env, env);
+        assert_eq!(view.env(), ["A=host n1", "B={{"]);
     }
 }

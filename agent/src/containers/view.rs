@@ -7,6 +7,7 @@ use swarm_proto::ContainerId;
 use swarm_proto::v1::{BridgeNetwork, Container, ContainerPhase, Task, Volume};
 
 use crate::owner::Owner;
+use crate::tasks::expanded::EnvTemplate;
 
 /// A container as it is now.
 #[derive(Clone, Debug)]
@@ -19,9 +20,19 @@ pub struct ContainerView {
     pub container: Arc<Container>,
     /// The task that it is of, if it is no person's own: the managers decide on it.
     pub task: Option<Arc<Task>>,
+    /// The task's environment, if the one in the spec has placeholders: see [`Self::env`].
+    pub env_template: Option<Arc<EnvTemplate>>,
 }
 
 impl ContainerView {
+    /// Returns its environment variables. Expands those of a task, to at most 2 MiB.
+    #[must_use]
+    pub fn env(&self) -> Vec<String> {
+        let expanded = self.env_template.as_ref().and_then(|env| env.expand().ok());
+        let stored = || self.container.spec.as_ref().map(|spec| spec.env.clone());
+        expanded.or_else(stored).unwrap_or_default()
+    }
+
     /// How far it is.
     #[must_use]
     pub fn phase(&self) -> ContainerPhase {

@@ -7,11 +7,15 @@ use parking_lot::Mutex;
 use swarm_proto::TaskId;
 use swarm_proto::v1::{Task, TaskStatus};
 
+use super::expanded::EnvTemplate;
+
 /// A task as people ask for it.
 #[derive(Clone, Debug)]
 pub struct TaskView {
-    /// As last assigned.
+    /// As last assigned, with its hostname, mounts and volume claims expanded.
     pub task: Arc<Task>,
+    /// Its environment, if that has placeholders.
+    pub env_template: Option<Arc<EnvTemplate>>,
     /// The newest status.
     pub status: TaskStatus,
     /// Its container's first process runs.

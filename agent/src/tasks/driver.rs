@@ -14,7 +14,6 @@ use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use swarm_proto::defaults::FILE_MODE;
 use swarm_proto::names::file_path;
-use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::{
     GetTaskFileRequest, MountType, NodeDescription, ObjectKind, PortConfig, Task, TaskStatus,
 };
@@ -25,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::board::{Board, TaskView};
+use super::expanded::{Expanded, expand};
 use super::health;
 use super::machine::{Action, Event, Machine, Prepare, StepFailure, Wish};
 use super::spec::{container_config, container_spec, sandbox_spec, stop_grace};
@@ -42,7 +42,7 @@ use crate::volumes::{TaskVolumes, make_source, unmounted};
 
 /// Attempts at a step that may succeed when tried again.
 const ATTEMPTS: u32 = 3;
-/// Bytes of secrets and configs that a task may hold in memory while another task fetches its own.
+/// Bytes of secrets, configs and expanded environment that a task may hold in memory while another task fetches its own.
 const SMALL_FILES_MAX: usize = 256 << 10;
 /// Longest wait for [`Deps::files_turn`]: its holder may hang on a mount.
 const FILES_TURN_MAX: std::time::Duration = std::time::Duration::from_secs(60);
@@ -81,7 +81,8 @@ impl Drop for Pulling {
 
 /// What every task's loop needs.
 pub(crate) struct Deps {
-    /// Held while a task's secrets and configs are fetched and, if they are large, until its container has them.
+    /// Held while a task's secrets and configs are fetched and, if they and its expanded environment are large, until its
+    /// container has them.
     pub files_turn: tokio::sync::Mutex<()>,
     pub node: NodeId,
     /// What the node says of itself.
@@ -124,7 +125,7 @@ struct Driver {
     machine: Machine,
     wanted: watch::Receiver<Wanted>,
     /// The wanted task with its templates expanded, which is the only form that steps and the board get.
-    expanded: Result<Arc<Task>, String>,
+    expanded: Result<Expanded, String>,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
     /// What steps have to say before they are done.
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
@@ -203,7 +204,10 @@ pub(crate) async fn drive(
 impl Driver {
     /// Returns the expanded task, or the assigned one if its templates are invalid.
     fn task(&self) -> Arc<Task> {
-        (self.expanded.clone()).unwrap_or_else(|_| self.wanted.borrow().task.clone())
+        match &self.expanded {
+            Ok(expanded) => expanded.task.clone(),
+            Err(_) => self.wanted.borrow().task.clone(),
+        }
     }
 
     fn take_wish(&mut self) {
@@ -260,8 +264,10 @@ impl Driver {
             self.since = (status.state, SystemTime::now().into());
         }
         status.timestamp = Some(self.since.1);
+        let expanded = self.expanded.as_ref().ok();
         let now = TaskView {
             task: self.task(),
+            env_template: expanded.and_then(|expanded| expanded.env.clone()),
             status,
             running: self.machine.is_running(),
         };
@@ -652,34 +658,6 @@ fn in_host_network(task: &Task) -> bool {
     host.is_some_and(|host| host.network_mode == "host")
 }
 
-/// The task with the placeholders in its spec replaced by what they mean here.
-pub(crate) fn expand(
-    node_id: &NodeId,
-    node: &NodeDescription,
-    task: &Arc<Task>,
-) -> Result<Arc<Task>, String> {
-    let mut container = container_spec(task)?.clone();
-    let place = Placeholders {
-        task,
-        node_id: node_id.as_str(),
-        node,
-    };
-    template::expand(&mut container, place)?;
-    if container == *container_spec(task)? {
-        return Ok(task.clone());
-    }
-    let mut filled = Task::clone(task);
-    // A claim goes with the volume that its source expands to.
-    let mounts = container_spec(task)?.mounts.iter().zip(&container.mounts);
-    for claim in &mut filled.volume_claims {
-        if let Some((_, mount)) = mounts.clone().find(|(raw, _)| raw.source == claim.source) {
-            claim.source.clone_from(&mount.source);
-        }
-    }
-    filled.spec.get_or_insert_default().container = Some(container);
-    Ok(Arc::new(filled))
-}
-
 /// The task's secrets and configs. They go from a manager's memory to the container's, and are kept nowhere else.
 async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailure> {
     let spec = container_spec(task).map_err(invalid)?;
@@ -723,11 +701,11 @@ async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailu
 
 async fn create(
     deps: &Deps,
-    task: Result<Arc<Task>, String>,
+    expanded: Result<Expanded, String>,
     sandbox: Option<Sandbox>,
 ) -> Result<(), StepFailure> {
     let sandbox = sandbox.ok_or_else(|| invalid("the sandbox is missing".to_owned()))?;
-    let task = task.map_err(invalid)?;
+    let Expanded { task, env } = expanded.map_err(invalid)?;
     let mut config = container_config(&task, &sandbox).map_err(invalid)?;
     if in_host_network(&task) {
         let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;
@@ -737,14 +715,21 @@ async fn create(
     }
     // One task at a time, so that memory does not grow with the number of replicas.
     let mut turn = None;
-    if !config.spec.secrets.is_empty() || !config.spec.configs.is_empty() {
+    let env_size = env.as_ref().map_or(0, |env| env.size());
+    let has_files = !config.spec.secrets.is_empty() || !config.spec.configs.is_empty();
+    if has_files || env_size > SMALL_FILES_MAX {
         turn = tokio::time::timeout(FILES_TURN_MAX, deps.files_turn.lock())
             .await
             .ok();
     }
     config.files = files(deps, &task).await?;
     let size: usize = config.files.iter().map(|file| file.data.len()).sum();
-    let _turn = turn.filter(|_| size > SMALL_FILES_MAX);
+    let _turn = turn.filter(|_| size + env_size > SMALL_FILES_MAX);
+    if let Some(env) = env {
+        let env = env.expand().map_err(invalid)?;
+        // The spec's variables come first; `container_config` has appended its own.
+        config.spec.env.splice(..env.len(), env);
+    }
     let unavailable = |text| StepFailure {
         code: "volume-unavailable",
         text,

@@ -2,6 +2,7 @@
 
 pub(crate) mod board;
 pub(crate) mod driver;
+pub(crate) mod expanded;
 pub(crate) mod health;
 pub mod machine;
 mod recovery;

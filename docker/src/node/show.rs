@@ -326,7 +326,7 @@ fn config(view: &ContainerView, spec: &ContainerSpec) -> (Value, Value) {
         "Tty": spec.tty,
         "OpenStdin": host.open_stdin,
         "StdinOnce": host.stdin_once,
-        "Env": spec.env,
+        "Env": view.env(),
         "Cmd": if spec.args.is_empty() { &spec.command } else { &spec.args },
         "Image": spec.image,
         "Volumes": null,
