@@ -34,6 +34,8 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 /// aufs kept notes of its own under such names; they mean nothing here.
 const NOTES: &[u8] = b".wh..wh.";
+const FILE_OVER_DIRECTORY: &str = "cannot overwrite directory with non-directory";
+
 /// Why a layer was not unpacked.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LayerError {
@@ -106,6 +108,8 @@ pub(crate) struct Rules {
     pub keep_kinds: bool,
     /// Whose everything is; if not, whose the archive says.
     pub owner: Option<(u32, u32)>,
+    /// The archive comes from a client. Its `./` entry is skipped, as in Docker, so `prefix` keeps its owner and mode.
+    pub upload: bool,
 }
 
 /// Unpacks an archive into a tree that is in use.
@@ -216,6 +220,13 @@ impl<'a> Unpacker<'a> {
             None => (owner(entry.uid)?, owner(entry.gid)?),
         };
         let is_layer = self.rules.is_none();
+        let upload = self.rules.as_ref().filter(|rules| rules.upload);
+        if upload.is_some_and(|rules| rules.prefix.as_path() == path) {
+            return match entry.kind {
+                Kind::Directory => Ok(()),
+                _ => Err(refused(path, FILE_OVER_DIRECTORY)),
+            };
+        }
         if path.as_os_str().is_empty() {
             if !matches!(entry.kind, Kind::Directory) {
                 return Err(refused(path, "the root is not a directory"));
@@ -250,7 +261,7 @@ impl<'a> Unpacker<'a> {
             let words = match (&entry.kind, tree::kind(&stat) == libc::S_IFDIR) {
                 (Kind::Directory, false) => Some("cannot overwrite non-directory with directory"),
                 (Kind::Directory, true) | (_, false) => None,
-                (_, true) => Some("cannot overwrite directory with non-directory"),
+                (_, true) => Some(FILE_OVER_DIRECTORY),
             };
             if let Some(words) = words {
                 return Err(refused(path, words));

@@ -1,5 +1,7 @@
 use super::*;
+use std::fs;
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use tar::EntryType;
 
 fn unpack_bytes(archive: &[u8], max_bytes: u64) -> Result<tempfile::TempDir, LayerError> {
@@ -138,4 +140,49 @@ fn a_later_entry_replaces_an_earlier_one() {
     }
     let dir = unpack_bytes(&builder.into_inner().unwrap(), 1 << 20).unwrap();
     assert_eq!(std::fs::read_dir(dir.path().join("a")).unwrap().count(), 0);
+}
+
+/// Builds an archive from the type, path and data of each entry.
+fn archive_of(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for &(kind, path, data) in entries {
+        let mut entry = header(kind, data.len() as u64);
+        builder
+            .append_data(&mut entry, path, data.as_bytes())
+            .unwrap();
+    }
+    builder.into_inner().unwrap()
+}
+
+/// Unpacks an archive as `docker cp` does, into the directory `prefix` of `root`.
+fn upload(archive: &[u8], root: &Path, prefix: &str) -> Result<(), LayerError> {
+    let rules = Rules {
+        prefix: prefix.into(),
+        upload: true,
+        ..Rules::default()
+    };
+    let root = File::open(root).unwrap();
+    unpack_into(archive, root.as_fd(), rules, 1 << 20)
+}
+
+#[test]
+fn an_upload_leaves_its_destination_directory_as_it_is() {
+    for prefix in ["", "dest"] {
+        let root = tempfile::tempdir().unwrap();
+        let dest = root.path().join(prefix);
+        fs::create_dir_all(&dest).unwrap();
+        fs::set_permissions(&dest, fs::Permissions::from_mode(0o1777)).unwrap();
+        let contents = archive_of(&[
+            (EntryType::Directory, "./", ""),
+            (EntryType::Regular, "./file", "text"),
+        ]);
+        upload(&contents, root.path(), prefix).unwrap();
+        let mode = fs::metadata(&dest).unwrap().permissions().mode();
+        assert_eq!(mode & 0o7777, 0o1777);
+
+        let file = archive_of(&[(EntryType::Regular, ".", "")]);
+        let err = upload(&file, root.path(), prefix).unwrap_err();
+        assert!(err.to_string().contains(FILE_OVER_DIRECTORY), "{err}");
+        assert_eq!(fs::read_to_string(dest.join("file")).unwrap(), "text");
+    }
 }

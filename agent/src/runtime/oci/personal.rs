@@ -504,6 +504,7 @@ impl PersonalRuntime for OciRuntime {
                 prefix: found.place,
                 keep_kinds: options.keep_kinds,
                 owner: None,
+                upload: true,
             };
             if options.as_user {
                 let user = rootfs::resolve_user_in(root, &config.user).map_err(io::Error::other)?;
