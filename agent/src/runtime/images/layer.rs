@@ -14,11 +14,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
-use nix::fcntl::{AtFlags, OFlag, openat};
+use nix::fcntl::{AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fstatat, mkdirat, mknodat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchownat, linkat, symlinkat, unlinkat};
 use sha2::{Digest, Sha256};
+use swarm_proto::id::random_id;
 
 use super::archive::{Archive, Entry, Kind, decompress};
 use super::borrowed::Borrowed;
@@ -109,6 +110,7 @@ pub(crate) struct Rules {
     /// Whose everything is; if not, whose the archive says.
     pub owner: Option<(u32, u32)>,
     /// The archive comes from a client. Its `./` entry is skipped, as in Docker, so `prefix` keeps its owner and mode.
+    /// It may end early, so a file replaces an existing one only when it is complete.
     pub upload: bool,
 }
 
@@ -221,6 +223,7 @@ impl<'a> Unpacker<'a> {
         };
         let is_layer = self.rules.is_none();
         let upload = self.rules.as_ref().filter(|rules| rules.upload);
+        let is_upload = upload.is_some();
         if upload.is_some_and(|rules| rules.prefix.as_path() == path) {
             return match entry.kind {
                 Kind::Directory => Ok(()),
@@ -270,6 +273,11 @@ impl<'a> Unpacker<'a> {
         let was_removed = match entry.kind {
             // Waits until its target is there.
             Kind::Link(_) => false,
+            // Replaced when the data has arrived.
+            Kind::File { .. } if is_upload => false,
+            // Refused below, so the existing file stays.
+            Kind::Unknown(_) => false,
+            Kind::Symlink(ref target) if target.as_os_str().is_empty() => false,
             // That is how overlayfs itself marks what is removed.
             Kind::Device {
                 block: false,
@@ -303,13 +311,19 @@ impl<'a> Unpacker<'a> {
                     | OFlag::O_WRONLY
                     | OFlag::O_NOFOLLOW
                     | OFlag::O_CLOEXEC;
-                let file = openat(parent, name, flags, Mode::from_bits_truncate(0o600));
-                let file = File::from(file.map_err(sys)?);
-                self.copy(archive, &file, path, size)?;
-                // Owner first: changing it clears set-user-ID and capabilities.
-                set_owner_and_mode(parent, name, uid, gid, mode).map_err(sys)?;
-                set_attributes(file.as_fd(), &entry.attributes)
-                    .map_err(|err| write_error(path, err))?;
+                let mut create = |name: &OsStr| -> Result<(), LayerError> {
+                    let file = openat(parent, name, flags, Mode::from_bits_truncate(0o600));
+                    let file = File::from(file.map_err(sys)?);
+                    self.copy(archive, &file, path, size)?;
+                    // Owner first: changing it clears set-user-ID and capabilities.
+                    set_owner_and_mode(parent, name, uid, gid, mode).map_err(sys)?;
+                    set_attributes(file.as_fd(), &entry.attributes)
+                        .map_err(|err| write_error(path, err))
+                };
+                match is_upload {
+                    true => replace_file(parent, path, create)?,
+                    false => create(name)?,
+                }
             }
             Kind::Link(target) => {
                 let target = self.place(&target)?;
@@ -656,6 +670,30 @@ fn make_way(parent: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> nix::
     tree::remove(&Path::new(&path).join(name))
         .map_err(|err| nix::Error::from_raw(err.raw_os_error().unwrap_or(libc::EIO)))?;
     Ok(false)
+}
+
+/// Calls `create` with a temporary name in `parent`, then renames that file to `path`, which is in `parent`.
+/// If `create` fails, removes the temporary file and leaves `path` unchanged.
+fn replace_file(
+    parent: BorrowedFd<'_>,
+    path: &Path,
+    create: impl FnOnce(&OsStr) -> Result<(), LayerError>,
+) -> Result<(), LayerError> {
+    let temporary = format!(".swarm-cp-{}", random_id());
+    let (temporary, name) = (OsStr::new(&temporary), tree::split(path).1);
+    let rename = || renameat(parent, temporary, parent, name);
+    let replaced = create(temporary).and_then(|()| {
+        let renamed = match rename() {
+            Err(nix::Error::EISDIR) => make_way(parent, name, false).and_then(|_| rename()),
+            other => other,
+        };
+        renamed.map_err(|err| write_error(path, err.into()))
+    });
+    if replaced.is_err() {
+        // Fails if the file was never created.
+        let _ = unlinkat(parent, temporary, UnlinkatFlags::NoRemoveDir);
+    }
+    replaced
 }
 
 fn set_owner_and_mode(

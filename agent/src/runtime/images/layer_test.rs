@@ -186,3 +186,28 @@ fn an_upload_leaves_its_destination_directory_as_it_is() {
         assert_eq!(fs::read_to_string(dest.join("file")).unwrap(), "text");
     }
 }
+
+#[test]
+fn a_failed_upload_keeps_the_existing_file() {
+    let root = tempfile::tempdir().unwrap();
+    let conf = root.path().join("conf");
+    fs::write(&conf, "old").unwrap();
+    let new = "n".repeat(2000);
+    let whole = archive_of(&[(EntryType::Regular, "conf", new.as_str())]);
+    let unknown = archive_of(&[(EntryType::new(b'Z'), "conf", "")]);
+    let empty_link = archive_of(&[(EntryType::Symlink, "conf", "")]);
+    for archive in [&whole[..1500], unknown.as_slice(), empty_link.as_slice()] {
+        upload(archive, root.path(), "").unwrap_err();
+        assert_eq!(fs::read_to_string(&conf).unwrap(), "old");
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+    }
+
+    // A complete file replaces a file, and without `keep_kinds` a directory.
+    upload(&whole, root.path(), "").unwrap();
+    assert_eq!(fs::read_to_string(&conf).unwrap(), new);
+    fs::remove_file(&conf).unwrap();
+    fs::create_dir_all(conf.join("inner")).unwrap();
+    upload(&whole, root.path(), "").unwrap();
+    assert_eq!(fs::read_to_string(&conf).unwrap(), new);
+    assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+}
