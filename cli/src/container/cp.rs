@@ -1,6 +1,7 @@
 //! `swarm cp`: files between a container and this machine.
 
 mod extract;
+mod pack;
 
 use std::ffi::OsStr;
 use std::fs;
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use serde_json::Value;
 
+use self::pack::pack;
 use crate::engine::{Call, Engine, Pieces, upload};
 use crate::failure::{Failure, Result};
 
@@ -124,7 +126,7 @@ impl Cp {
         if let Ok(Err(error)) = writing.await
             && error.kind() != io::ErrorKind::BrokenPipe
         {
-            return Err(format!("{}: {error}", self.source).into());
+            return Err(error.to_string().into());
         }
         sent.map(drop)
     }
@@ -166,6 +168,11 @@ fn link_target(stat: &Value) -> Option<&str> {
     stat["linkTarget"]
         .as_str()
         .filter(|target| !target.is_empty())
+}
+
+/// Prefixes an error with the local path that it concerns.
+fn at(path: &Path, error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// "dir/." is what is in it.
@@ -214,20 +221,6 @@ fn target(
         None if path.ends_with('/') && !is_directory => Err(format!("no such directory: {path}")),
         Some(false) | None => Ok(renamed()),
     }
-}
-
-fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn io::Write) -> io::Result<()> {
-    let mut archive = tar::Builder::new(out);
-    archive.follow_symlinks(false);
-    let source = match follow {
-        true => fs::canonicalize(source)?,
-        false => source.to_owned(),
-    };
-    match fs::symlink_metadata(&source)?.is_dir() {
-        true => archive.append_dir_all(name, &source)?,
-        false => archive.append_path_with_name(&source, name)?,
-    }
-    archive.into_inner().map(drop)
 }
 
 /// Unpacks an archive of one file or directory at `place`, or under `name` in it if it is a directory.

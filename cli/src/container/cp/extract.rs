@@ -17,6 +17,8 @@ use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{UnlinkatFlags, linkat, mkfifoat, symlinkat, unlinkat};
 use tar::{Entry, EntryType, Header};
 
+use super::at;
+
 /// Most components in a path. The daemon archives no more than 1,000 levels.
 const DEPTH_MAX: usize = 2048;
 /// Opens a directory only to resolve names in it, which needs no read permission.
@@ -248,10 +250,6 @@ fn file_over_directory() -> io::Error {
 
 fn invalid(message: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, message)
-}
-
-fn at(path: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

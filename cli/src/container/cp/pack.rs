@@ -1,0 +1,142 @@
+//! Archives a local file or directory for upload to a container. Blocking.
+//!
+//! `tar::Builder`'s own walker reads each file to its end, so a file that changes size corrupts the archive.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::mem::ManuallyDrop;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use nix::sys::stat::{major, minor};
+use tar::{Builder, Header};
+
+use super::at;
+
+/// Writes a tar archive that has `source` under `name`. With `follow`, `source` itself may be a link to what is copied.
+///
+/// A file that grows is archived up to the size it had when it was opened.
+///
+/// # Errors
+/// A file cannot be read or shrinks while it is read. The error names it, and the archive ends where the error occurred.
+pub fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn Write) -> io::Result<()> {
+    let source = match follow {
+        true => fs::canonicalize(source).map_err(|error| at(source, error))?,
+        false => source.to_owned(),
+    };
+    // Dropping a builder writes the end marker. After an error, its zeros could pass for the rest of a file.
+    let mut archive = ManuallyDrop::new(Builder::new(out));
+    let mut pending = vec![(source, PathBuf::from(name))];
+    while let Some((path, name)) = pending.pop() {
+        append(&mut archive, &path, &name, &mut pending).map_err(|error| at(&path, error))?;
+    }
+    archive.finish()
+}
+
+/// Appends one entry. For a directory, adds the local path and the archive name of each child to `pending`.
+fn append<W: Write>(
+    archive: &mut Builder<W>,
+    path: &Path,
+    name: &Path,
+    pending: &mut Vec<(PathBuf, PathBuf)>,
+) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    let kind = metadata.file_type();
+    let mut header = Header::new_gnu();
+    if kind.is_file() {
+        let file = File::open(path)?;
+        let opened = file.metadata()?;
+        header.set_metadata(&opened);
+        return archive.append_data(&mut header, name, Exact(file.take(opened.len())));
+    }
+    header.set_metadata(&metadata);
+    if kind.is_symlink() {
+        return archive.append_link(&mut header, name, fs::read_link(path)?);
+    }
+    if kind.is_dir() {
+        for child in fs::read_dir(path)? {
+            let child = child?;
+            pending.push((child.path(), name.join(child.file_name())));
+        }
+    } else {
+        // A device or a named pipe. Device numbers have at most 32 bits.
+        header.set_size(0);
+        header.set_device_major(major(metadata.rdev()) as u32)?;
+        header.set_device_minor(minor(metadata.rdev()) as u32)?;
+    }
+    archive.append_data(&mut header, name, io::empty())
+}
+
+/// Reads exactly the number of bytes that a file's header declares, or fails.
+struct Exact(io::Take<File>);
+
+impl Read for Exact {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        let missing = self.0.limit();
+        if length == 0 && missing > 0 && !buffer.is_empty() {
+            return Err(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                format!(
+                    "the file shrank during the copy ({missing} bytes are missing): copy it again when nothing writes to it"
+                ),
+            ));
+        }
+        Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Collects an archive. Sets the length of `file` on each write, so first between its header and its data.
+    struct Resizing {
+        file: File,
+        length: u64,
+        archive: Vec<u8>,
+    }
+
+    impl Write for Resizing {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.file.set_len(self.length)?;
+            self.archive.write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Packs a file of 1,000 bytes that changes to `length` bytes meanwhile.
+    fn pack_resized(length: u64) -> (io::Result<()>, Vec<u8>) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        fs::write(&path, [b'x'; 1000]).unwrap();
+        let mut out = Resizing {
+            file: File::options().write(true).open(&path).unwrap(),
+            length,
+            archive: Vec::new(),
+        };
+        let packed = pack(&path, "log", false, &mut out);
+        (packed, out.archive)
+    }
+
+    #[test]
+    fn a_growing_file_is_archived_at_its_initial_size() {
+        let (packed, archive) = pack_resized(5000);
+        packed.unwrap();
+        // The header, two blocks of data and the end marker.
+        assert_eq!(archive.len(), 512 + 1024 + 1024);
+        let header = Header::from_byte_slice(&archive[..512]);
+        assert_eq!(header.size().unwrap(), 1000);
+    }
+
+    #[test]
+    fn a_shrinking_file_fails_the_copy_and_is_not_padded() {
+        let (packed, archive) = pack_resized(900);
+        let error = packed.unwrap_err().to_string();
+        assert!(error.contains("/log: the file shrank"), "{error}");
+        assert!(archive.len() <= 512 + 900);
+    }
+}
