@@ -5,7 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::mem::ManuallyDrop;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{major, minor};
@@ -15,7 +15,7 @@ use super::at;
 
 /// Writes a tar archive that has `source` under `name`. With `follow`, `source` itself may be a link to what is copied.
 ///
-/// A file that grows is archived up to the size it had when it was opened.
+/// A file that grows is archived up to the size it had when it was opened. Sockets are skipped, as in Docker.
 ///
 /// # Errors
 /// A file cannot be read or shrinks while it is read. The error names it, and the archive ends where the error occurred.
@@ -42,6 +42,9 @@ fn append<W: Write>(
 ) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
     let kind = metadata.file_type();
+    if kind.is_socket() {
+        return Ok(());
+    }
     let mut header = Header::new_gnu();
     if kind.is_file() {
         let file = File::open(path)?;
@@ -88,6 +91,11 @@ impl Read for Exact {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use nix::sys::stat::Mode;
+    use tar::EntryType;
+
     use super::*;
 
     /// Collects an archive. Sets the length of `file` on each write, so first between its header and its data.
@@ -138,5 +146,35 @@ mod tests {
         let error = packed.unwrap_err().to_string();
         assert!(error.contains("/log: the file shrank"), "{error}");
         assert!(archive.len() <= 512 + 900);
+    }
+
+    #[test]
+    fn sockets_are_skipped_and_everything_else_is_archived() {
+        let dir = tempfile::tempdir().unwrap();
+        let _socket = UnixListener::bind(dir.path().join("socket")).unwrap();
+        fs::write(dir.path().join("file"), "text").unwrap();
+        std::os::unix::fs::symlink("file", dir.path().join("link")).unwrap();
+        nix::unistd::mkfifo(&dir.path().join("pipe"), Mode::S_IRWXU).unwrap();
+        let mut out = Vec::new();
+        pack(dir.path(), "src", false, &mut out).unwrap();
+
+        let mut archive = tar::Archive::new(out.as_slice());
+        let mut found = Vec::new();
+        for entry in archive.entries().unwrap() {
+            let entry = entry.unwrap();
+            let path = entry.path().unwrap().into_owned();
+            found.push((path, entry.header().entry_type()));
+        }
+        found.sort_by_key(|(path, _)| path.clone());
+        let expected = [
+            ("src", EntryType::Directory),
+            ("src/file", EntryType::Regular),
+            ("src/link", EntryType::Symlink),
+            ("src/pipe", EntryType::Fifo),
+        ];
+        assert_eq!(
+            found,
+            expected.map(|(path, kind)| (PathBuf::from(path), kind))
+        );
     }
 }
