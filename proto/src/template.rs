@@ -6,6 +6,9 @@
 //!
 //! Every expansion has a byte budget, and is measured before anything is allocated.
 
+use std::borrow::Cow;
+use std::str::Chars;
+
 use crate::defaults::MESSAGE_MAX;
 use crate::names::task_name;
 use crate::v1::{Annotations, ContainerSpec, NodeDescription, Task};
@@ -238,9 +241,8 @@ impl Template<'_, '_> {
     fn render(&self, out: Sink<'_>) -> Result<(), String> {
         let mut rest = self.text;
         while let Some((before, action)) = rest.split_once("{{") {
-            let (action, after) = action
-                .split_once("}}")
-                .ok_or("a placeholder that begins with {{ has no }}")?;
+            let (action, after) =
+                split_action(action).ok_or("a placeholder that begins with {{ has no }}")?;
             // "{{- x -}}" also takes the space around it.
             let trimmed = action.strip_prefix("- ");
             out(match trimmed {
@@ -265,14 +267,14 @@ impl Template<'_, '_> {
             format!("{{{{{action}}}}} is not known; there are {KNOWN}{more}")
         };
         if let Some(text) = quoted(action) {
-            return out(text);
+            return out(&text);
         }
         if let (Some(find), Some((what @ ("env" | "secret" | "config"), name))) =
             (self.find, action.split_once(' '))
         {
             let name = quoted(name.trim()).ok_or_else(unknown)?;
-            let missing = || format!("the service has no {what} {:?}", excerpt(name));
-            let found = find(what, name).ok_or_else(missing)?;
+            let missing = || format!("the service has no {what} {:?}", excerpt(&name));
+            let found = find(what, &name).ok_or_else(missing)?;
             return out(&String::from_utf8_lossy(found));
         }
         let Placeholders {
@@ -286,7 +288,8 @@ impl Template<'_, '_> {
             found.map_or("", String::as_str)
         };
         if let Some(key) = action.strip_prefix("index .Service.Labels ") {
-            return out(quoted(key.trim()).map(label).ok_or_else(unknown)?);
+            let key = quoted(key.trim()).ok_or_else(unknown)?;
+            return out(label(&key));
         }
         if let Some(key) = action.strip_prefix(".Service.Labels.") {
             let plain = !key.is_empty() && key.chars().all(|c| c.is_alphanumeric() || c == '_');
@@ -330,9 +333,76 @@ fn excerpt(text: &str) -> String {
     }
 }
 
-fn quoted(text: &str) -> Option<&str> {
+/// Splits `text` at the first `}}` outside a string literal.
+fn split_action(text: &str) -> Option<(&str, &str)> {
+    let mut quote = None;
+    let mut bytes = text.bytes().enumerate();
+    while let Some((index, byte)) = bytes.next() {
+        match (quote, byte) {
+            (Some(b'"'), b'\\') => {
+                bytes.next();
+            }
+            (Some(open), _) if byte == open => quote = None,
+            (None, b'"' | b'`') => quote = Some(byte),
+            (None, b'}') if text[index..].starts_with("}}") => {
+                return Some((&text[..index], &text[index + 2..]));
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Returns the value of a Go string literal, in double quotes or backticks. It is never longer than `text`.
+fn quoted(text: &str) -> Option<Cow<'_, str>> {
+    if let Some(raw) = text.strip_prefix('`') {
+        let raw = raw.strip_suffix('`').filter(|raw| !raw.contains('`'))?;
+        // Go drops carriage returns from raw strings.
+        return Some(Cow::Owned(raw.replace('\r', "")));
+    }
     let inner = text.strip_prefix('"')?.strip_suffix('"')?;
-    (!inner.contains(['"', '\\'])).then_some(inner)
+    if !inner.contains(['"', '\\']) {
+        return Some(Cow::Borrowed(inner));
+    }
+    let mut value = String::with_capacity(inner.len());
+    let mut chars = inner.chars();
+    while let Some(next) = chars.next() {
+        value.push(match next {
+            '"' => return None,
+            '\\' => unescape(&mut chars)?,
+            other => other,
+        });
+    }
+    Some(Cow::Owned(value))
+}
+
+/// Decodes the Go escape sequence that follows a backslash. Refuses byte escapes above 127: the result must be UTF-8.
+fn unescape(chars: &mut Chars<'_>) -> Option<char> {
+    match chars.next()? {
+        'a' => Some('\x07'),
+        'b' => Some('\x08'),
+        'f' => Some('\x0c'),
+        'n' => Some('\n'),
+        'r' => Some('\r'),
+        't' => Some('\t'),
+        'v' => Some('\x0b'),
+        same @ ('"' | '\\') => Some(same),
+        'x' => char::from_u32(digits(chars, 2, 16)?).filter(char::is_ascii),
+        'u' => char::from_u32(digits(chars, 4, 16)?),
+        'U' => char::from_u32(digits(chars, 8, 16)?),
+        '0' => char::from_u32(digits(chars, 2, 8)?),
+        '1' => char::from_u32(0o100 + digits(chars, 2, 8)?),
+        _ => None,
+    }
+}
+
+/// Reads a number of exactly `count` digits, at most 8.
+fn digits(chars: &mut Chars<'_>, count: usize, radix: u32) -> Option<u32> {
+    let mut number = 0;
+    for _ in 0..count {
+        number = number * radix + chars.next()?.to_digit(radix)?;
+    }
+    Some(number)
 }
 
 #[cfg(test)]
@@ -419,6 +489,35 @@ mod tests {
     }
 
     #[test]
+    fn a_string_literal_may_contain_a_template() {
+        for (text, expected) in [
+            (r#"{{"{{index .env 0}}"}}"#, "{{index .env 0}}"),
+            (r#"a {{- "{{x}}" -}} {{.Task.Slot}}"#, "a{{x}}2"),
+            (r#"{{"{{index .a \"}}\"}}\\"}}"#, r#"{{index .a "}}"}}\"#),
+            (r#"{{`{{index .a "b"}}\`}}"#, r#"{{index .a "b"}}\"#),
+            (r#"{{"`\t\x41\101\u00e9"}}"#, "`\tAA\u{e9}"),
+            ("{{index .Service.Labels `tier`}}", "front"),
+        ] {
+            assert_eq!(fill(text, 2).as_deref(), Ok(expected));
+        }
+        for text in [
+            r#"{{"a}}"#,
+            r#"{{"a\"}}"#,
+            r#"{{"a" "b"}}"#,
+            "{{`a` `b`}}",
+            r#"{{"\q"}}"#,
+            r#"{{"\xff"}}"#,
+            r#"{{"\ud800"}}"#,
+        ] {
+            assert!(fill(text, 2).is_err(), "{text}");
+        }
+        // The budget counts the value of a literal, not its source.
+        let sample = Sample::of(&Annotations::default());
+        let size = measure(r#"{{"{{\"\u00e9}}"}}"#, sample.placeholders(), &|_, _| None);
+        assert_eq!(size, Ok(7));
+    }
+
+    #[test]
     fn what_nobody_knows_is_named_with_what_there_is() {
         for text in [
             "A={{.Task.Slots}}",
@@ -500,7 +599,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_filled_in_or_refused(text in "[{}. \"a-zA-Z-]{0,40}") {
+        fn any_text_is_filled_in_or_refused(text in "[{}. \"`\\\\a-zA-Z-]{0,40}") {
             let _ = fill(&text, 1);
         }
     }
