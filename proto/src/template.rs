@@ -28,7 +28,7 @@ const VARIABLE: &str = "environment variable";
 
 /// What can be asked for, for people who asked for something else.
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Node.Hostname, \
-                     .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name and .Task.Slot";
+                     .Node.Platform, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name and .Task.Slot";
 
 /// And in secrets and configs also this.
 const KNOWN_IN_FILES: &str = ", env \"NAME\", secret \"TARGET\" and config \"TARGET\"";
@@ -299,6 +299,8 @@ impl Template<'_, '_> {
             };
         }
         let platform = node.platform.as_ref();
+        let architecture = platform.map_or("", |known| known.architecture.as_str());
+        let os = platform.map_or("", |known| known.os.as_str());
         match action {
             ".Service.ID" => out(&task.service_id),
             ".Service.Name" => out(service.map_or("", |service| &service.name)),
@@ -314,8 +316,15 @@ impl Template<'_, '_> {
             }
             ".Node.ID" => out(node_id),
             ".Node.Hostname" => out(&node.hostname),
-            ".Node.Platform.Architecture" => out(platform.map_or("", |known| &known.architecture)),
-            ".Node.Platform.OS" => out(platform.map_or("", |known| &known.os)),
+            // As Go prints a struct.
+            ".Node.Platform" => {
+                for piece in ["{", architecture, " ", os] {
+                    out(piece)?;
+                }
+                out("}")
+            }
+            ".Node.Platform.Architecture" => out(architecture),
+            ".Node.Platform.OS" => out(os),
             ".Task.ID" => out(&task.id),
             ".Task.Name" => out(&task_name(task)),
             // A global service has one task on each node, and numbers none.
@@ -476,6 +485,7 @@ mod tests {
                 "{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}",
                 "linux/x86_64",
             ),
+            ("{{.Node.Platform}}", "{x86_64 linux}"),
             ("{{index .Service.Labels \"tier\"}}", "front"),
             ("{{.Service.Labels.tier}}{{.Service.Labels.none}}", "front"),
             ("{{.Service.Labels}}", "map[tier:front]"),
