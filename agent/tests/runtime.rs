@@ -30,6 +30,8 @@ async fn a_pulled_image_runs_and_its_exit_code_and_output_are_known() {
         ],
     );
     config.spec.dir = "/made/for/me".into();
+    let stop_grace = Duration::from_secs(90);
+    config.spec.stop_grace_period = Some(stop_grace.try_into().unwrap());
     let (exit, text) = run(&runtime, &config).await;
     assert_eq!(
         exit,
@@ -51,7 +53,8 @@ async fn a_pulled_image_runs_and_its_exit_code_and_output_are_known() {
         found,
         [Container {
             owner: config.owner.clone(),
-            state
+            state,
+            stop_grace
         }]
     );
     runtime.remove(&config.owner).await.unwrap();

@@ -7,10 +7,11 @@ use futures::future::join_all;
 use swarm_agent::containers::unmount_all;
 use swarm_agent::network::Dataplane;
 use swarm_agent::runtime::{ContainerState, Runtime};
-use swarm_proto::defaults::STOP_GRACE;
 
 /// Stops all containers of this node, tasks' and persons' own, and takes their networks and what is mounted as volumes out
 /// of the kernel. What they have written stays, and the next swarmd starts what is to run.
+///
+/// The containers stop concurrently, each with its own stop grace period.
 ///
 /// # Errors
 /// The runtime or the kernel cannot be asked what they have, or something cannot be removed.
@@ -23,7 +24,7 @@ pub async fn take_down(
     let running =
         containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
     let stopped = running.map(|container| async move {
-        if let Err(error) = runtime.stop(&container.owner, STOP_GRACE).await {
+        if let Err(error) = runtime.stop(&container.owner, container.stop_grace).await {
             tracing::warn!(%error, owner = container.owner.in_words(), "a container resists");
         }
     });
@@ -32,4 +33,51 @@ pub async fn take_down(
     unmount_all(&data_dir.join("volumes")).context("unmounting volumes")?;
     dataplane.reconcile_own(Vec::new(), Vec::new()).await?;
     Ok(dataplane.teardown().await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use swarm_agent::network::fake::FakeDataplane;
+    use swarm_agent::owner::Owner;
+    use swarm_agent::runtime::ContainerConfig;
+    use swarm_agent::runtime::fake::FakeRuntime;
+    use swarm_proto::defaults::STOP_GRACE;
+    use swarm_proto::v1::ContainerSpec;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_container_stops_with_its_own_grace_period() {
+        let runtime = FakeRuntime::default();
+        runtime.pull("image", None).await.unwrap();
+        let long = Duration::from_secs(120);
+        for (id, grace) in [("db", Some(long)), ("web", None)] {
+            let config = ContainerConfig {
+                owner: Owner::Task(id.into()),
+                name: id.to_owned(),
+                spec: ContainerSpec {
+                    image: "image".to_owned(),
+                    stop_grace_period: grace.map(|grace| grace.try_into().unwrap()),
+                    ..ContainerSpec::default()
+                },
+                resources: Default::default(),
+                host: Default::default(),
+                log: None,
+                hostname: String::new(),
+                netns: Default::default(),
+                etc_hosts: String::new(),
+                resolv_conf: String::new(),
+                files: Vec::new(),
+                filled: Vec::new(),
+            };
+            runtime.create(&config).await.unwrap();
+            runtime.start(&config.owner).await.unwrap();
+        }
+        let (dataplane, dir) = (FakeDataplane::default(), tempfile::tempdir().unwrap());
+        take_down(&runtime, &dataplane, dir.path()).await.unwrap();
+        let graces = runtime.state().stop_graces;
+        assert_eq!((graces["db"], graces["web"]), (long, STOP_GRACE));
+    }
 }

@@ -91,6 +91,8 @@ pub struct FakeRuntimeState {
     pub containers: BTreeMap<String, FakeContainer>,
     /// How often each was started.
     pub starts: BTreeMap<String, u32>,
+    /// The grace period of each container's last stop, by ID.
+    pub stop_graces: BTreeMap<String, Duration>,
     /// Images on the node.
     pub images: BTreeSet<String>,
     /// What there is to say about them, by name; others are bare.
@@ -281,12 +283,13 @@ impl Runtime for FakeRuntime {
         found
     }
 
-    async fn stop(&self, owner: &Owner, _grace: Duration) -> Result<Exit, RuntimeError> {
+    async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError> {
         self.begin(format!("stop {owner}")).await;
         if self.look(|state| state.stubborn) {
             std::future::pending::<()>().await;
         }
         self.change(|state| {
+            state.stop_graces.insert(owner.to_string(), grace);
             if let Some(container) = state.containers.get_mut(owner.as_str())
                 && !matches!(container.state, ContainerState::Exited(_))
             {
@@ -314,6 +317,7 @@ impl Runtime for FakeRuntime {
                 .map(|container| Container {
                     owner: container.config.owner.clone(),
                     state: container.state.clone(),
+                    stop_grace: container.config.stop_grace(),
                 })
                 .collect()
         }))

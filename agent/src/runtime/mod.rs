@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{
     ContainerSpec, HealthConfig, HostOptions, LogDriver, Platform, RegistryAuth,
     ResourceRequirements, Task,
@@ -74,6 +75,16 @@ pub struct ContainerConfig {
     pub filled: Vec<(String, PathBuf)>,
 }
 
+impl ContainerConfig {
+    /// Returns the stop grace period of the spec, or the default.
+    pub(crate) fn stop_grace(&self) -> Duration {
+        let period = self.spec.stop_grace_period;
+        period
+            .and_then(|period| Duration::try_from(period).ok())
+            .unwrap_or(STOP_GRACE)
+    }
+}
+
 /// A file of a container that is in memory only. It cannot be written to.
 #[derive(Clone)]
 pub struct ContainerFile {
@@ -102,6 +113,8 @@ pub struct Container {
     pub owner: Owner,
     /// How far it is.
     pub state: ContainerState,
+    /// The stop grace period that it was created with; the default if its record has none.
+    pub stop_grace: Duration,
 }
 
 /// The life of a container.

@@ -21,6 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 
 use self::make::private_dir;
@@ -410,7 +411,9 @@ impl Runtime for OciRuntime {
         for owner in found {
             if let Ok(dir) = self.existing(&owner) {
                 let state = self.state(&owner, &dir);
-                let owner = match record::load(&dir) {
+                let shim = record::load(&dir);
+                let stop_grace = shim.as_ref().ok().and_then(|shim| shim.stop_grace);
+                let owner = match shim {
                     Ok(shim) => shim.owner(),
                     // It must not pass for a task's: the agent removes those that it does not know.
                     Err(_) if personal::is_laid_out(&dir) => {
@@ -418,7 +421,11 @@ impl Runtime for OciRuntime {
                     }
                     Err(_) => owner,
                 };
-                containers.push(Container { owner, state });
+                containers.push(Container {
+                    owner,
+                    state,
+                    stop_grace: stop_grace.unwrap_or(STOP_GRACE),
+                });
                 continue;
             }
             // Half-made by an agent that was killed, or its disk was wiped; unless another call makes it right now.

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use libcontainer::oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
@@ -58,6 +59,9 @@ pub(crate) struct ShimConfig {
     /// Bytes of swap that it may use; none means any.
     pub swap: Option<i64>,
     pub stop_signal: i32,
+    /// Time from the stop signal to SIGKILL, for `swarmd --down`. Records of earlier releases have none.
+    #[serde(default)]
+    pub stop_grace: Option<Duration>,
     /// Paths of this node that must be there. Looked at here, where a file system that does not answer holds up
     /// nobody else.
     #[serde(default)]
@@ -199,6 +203,7 @@ mod tests {
         write_json(&dir.path().join(names::CONFIG), &record).unwrap();
         let damaged = load(dir.path()).unwrap();
         assert!(damaged.aside.is_none() && damaged.stop_signal == 3);
+        assert_eq!(damaged.stop_grace, None);
 
         let spec = json!({
             "root": { "readonly": true },
