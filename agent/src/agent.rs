@@ -32,6 +32,7 @@ pub use super::tasks::expanded::EnvTemplate;
 use super::tasks::expanded::expand;
 use super::tasks::spec::{container_spec, own_place, sandbox_spec};
 use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
+use super::tasks::turn::Turn;
 use crate::attachments::{self, Attachments};
 use crate::network::{Dataplane, NetworkError};
 use crate::owner::Owner;
@@ -256,7 +257,7 @@ impl Agent {
             reporter: reporter.clone(),
         };
         let deps = Arc::new(Deps {
-            files_turn: tokio::sync::Mutex::default(),
+            files_turn: Turn::default(),
             node: config.node_id.clone(),
             description: config.description.clone(),
             runtime: config.runtime.clone(),

@@ -13,6 +13,9 @@ use swarm_proto::defaults::SESSION_BACKOFF_MAX;
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// The longest wait between two attempts of a step that is never given up, such as removing a container.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(30);
+/// For one task to create its container while others with secrets, configs or a large environment wait. Longer: a mount
+/// that hangs delays them. Shorter: on a slow node they all hold their data in memory at once.
+pub(crate) const TURN_MAX: Duration = Duration::from_secs(60);
 /// Beyond the grace period, for the kernel to end a killed process. One that waits for a dead disk takes longer.
 pub(crate) const KILL_MAX: Duration = Duration::from_secs(30);
 /// For the managers to say that nobody sends a task anything new any more. Longer than their leader waits for other

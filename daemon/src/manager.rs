@@ -217,6 +217,7 @@ impl RunningManager {
         let manager = Manager::start(ManagerConfig::new(
             raft.clone(),
             Arc::clone(&context.identity),
+            context.threads,
         ));
         let cancel = CancellationToken::new();
         let health = HealthReporter::new();

@@ -24,6 +24,7 @@ pub mod seal;
 pub mod server;
 pub mod token;
 pub mod tunnel;
+mod until_sent;
 mod verify;
 
 #[cfg(test)]
@@ -48,3 +49,4 @@ pub use seal::DataKey;
 pub use server::{Connection, Limits, Listener, LocalListener, grpc_server};
 pub use token::{JoinToken, TokenError, role_of, same_token};
 pub use tunnel::Tunnel;
+pub use until_sent::UntilSent;

@@ -27,7 +27,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tower::layer::util::{Identity as NoLayer, Stack};
-use tower::util::MapRequestLayer;
+use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use crate::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, Ticket, eviction, is_eviction};
 use crate::caller::{Caller, ConnectionInfo, PeerIdentity, Slot};
@@ -36,6 +36,7 @@ use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, move_here};
 use crate::person::Person;
 use crate::read_budget::ReadBudget;
+use crate::until_sent::{Response, guard_body};
 
 /// Wait after a failed accept (out of file descriptors): it would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -71,6 +72,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Request = http::Request<tonic::body::Body>;
 type CountRequests = MapRequestLayer<fn(Request) -> Request>;
+type GuardBodies = MapResponseLayer<fn(Response) -> Response>;
 
 /// Counts the requests of clients without a certificate: each one holds memory until it ends.
 fn count_request(request: Request) -> Request {
@@ -90,9 +92,9 @@ fn count_request(request: Request) -> Request {
 }
 
 /// A gRPC server with the bounds that all of ours have: probes of silent
-/// connections, header size, streams per connection.
+/// connections, header size, streams per connection. Honours [`crate::UntilSent`].
 #[must_use]
-pub fn grpc_server() -> Server<Stack<CountRequests, NoLayer>> {
+pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>> {
     Server::builder()
         .http2_keepalive_interval(Some(PROBE_INTERVAL))
         .http2_keepalive_timeout(Some(PROBE_TIMEOUT))
@@ -101,6 +103,7 @@ pub fn grpc_server() -> Server<Stack<CountRequests, NoLayer>> {
         .initial_stream_window_size(2 << 20)
         .initial_connection_window_size(8 << 20)
         .layer(CountRequests::new(count_request))
+        .layer(GuardBodies::new(guard_body))
 }
 
 /// Accepts mutual TLS.

@@ -25,6 +25,7 @@ use swarm_identity::Identity;
 use swarm_proto::NodeId;
 use swarm_proto::v1::ca_server::CaServer;
 use swarm_proto::v1::liveness_server::LivenessServer;
+use swarm_raft::Threads;
 use swarm_store::Consensus;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -53,6 +54,8 @@ pub struct ManagerConfig {
     pub connect: Connect,
     /// How it reaches other managers for all else, by a new connection each time.
     pub reach: Connect,
+    /// Where it expands templates.
+    pub threads: Threads,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -66,12 +69,13 @@ impl std::fmt::Debug for ManagerConfig {
 impl ManagerConfig {
     /// A manager with this identity, by the machine's clock.
     #[must_use]
-    pub fn new(consensus: Arc<dyn Consensus>, identity: Arc<Identity>) -> Self {
+    pub fn new(consensus: Arc<dyn Consensus>, identity: Arc<Identity>, threads: Threads) -> Self {
         let caller = Arc::clone(&identity);
         Self {
             consensus,
             node_id: identity.node_id(),
             clock: system_clock(),
+            threads,
             reach: Arc::new(move |addr| caller.channel(addr).map_err(|error| error.to_string())),
             connect: Arc::new(move |addr| {
                 let channel = identity.urgent_channel(addr);
@@ -101,6 +105,7 @@ impl Manager {
             clock,
             connect,
             reach,
+            threads,
         } = config;
         let stopping = CancellationToken::new();
         let control = Control::new(
@@ -108,6 +113,7 @@ impl Manager {
             node_id.clone(),
             clock.clone(),
             stopping.clone(),
+            threads,
         );
         let ca = Arc::new(CaService::new(
             consensus.clone(),

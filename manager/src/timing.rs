@@ -18,6 +18,11 @@ pub(crate) const TOGETHER: Duration = Duration::from_millis(5);
 
 /// For a write that is committed to arrive in this manager's own state, which the answer is read from.
 pub(crate) const APPLY_MAX: Duration = Duration::from_secs(10);
+/// For a `GetFile` request to get its turn. Half of an agent's timeout, so that the agent gets an error that it retries.
+pub(crate) const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// For a node to read a large `GetFile` response before it stops counting against the manager's limit. Longer: nodes
+/// that do not read delay the others. Shorter: more responses are in memory when links are slow.
+pub(crate) const TRANSFER_SEND_MAX: Duration = Duration::from_secs(3);
 /// No timer is set further ahead, since the wall clock may be set meanwhile.
 pub(crate) const TIMER_MAX: Duration = Duration::from_secs(60);
 

@@ -48,6 +48,7 @@ impl Bench {
             clock: system_clock(),
             connect: Arc::new(|addr| Err(format!("there is no other manager at {addr}"))),
             reach: Arc::new(|addr| Err(format!("there is no other manager at {addr}"))),
+            threads: swarm_raft::Threads::Own,
         });
         let listener = TcpListener::bind("127.0.0.1:0")
             .await

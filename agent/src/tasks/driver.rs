@@ -28,6 +28,7 @@ use super::expanded::{Expanded, expand};
 use super::health;
 use super::machine::{Action, Event, Machine, Prepare, StepFailure, Wish};
 use super::spec::{container_config, container_spec, sandbox_spec, stop_grace};
+use super::turn::Turn;
 use crate::assignments::held::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
@@ -44,8 +45,6 @@ use crate::volumes::{TaskVolumes, make_source, unmounted};
 const ATTEMPTS: u32 = 3;
 /// Bytes of secrets, configs and expanded environment that a task may hold in memory while another task fetches its own.
 const SMALL_FILES_MAX: usize = 256 << 10;
-/// Longest wait for [`Deps::files_turn`]: its holder may hang on a mount.
-const FILES_TURN_MAX: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Lets pulls and image garbage collection exclude each other.
 ///
@@ -83,7 +82,7 @@ impl Drop for Pulling {
 pub(crate) struct Deps {
     /// Held while a task's secrets and configs are fetched and, if they and its expanded environment are large, until its
     /// container has them.
-    pub files_turn: tokio::sync::Mutex<()>,
+    pub files_turn: Turn,
     pub node: NodeId,
     /// What the node says of itself.
     pub description: watch::Receiver<NodeDescription>,
@@ -718,9 +717,7 @@ async fn create(
     let env_size = env.as_ref().map_or(0, |env| env.size());
     let has_files = !config.spec.secrets.is_empty() || !config.spec.configs.is_empty();
     if has_files || env_size > SMALL_FILES_MAX {
-        turn = tokio::time::timeout(FILES_TURN_MAX, deps.files_turn.lock())
-            .await
-            .ok();
+        turn = deps.files_turn.take().await;
     }
     config.files = files(deps, &task).await?;
     let size: usize = config.files.iter().map(|file| file.data.len()).sum();

@@ -8,3 +8,4 @@ pub mod machine;
 mod recovery;
 pub mod spec;
 pub(crate) mod supervisor;
+pub(crate) mod turn;

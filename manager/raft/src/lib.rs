@@ -29,5 +29,6 @@ pub use error::{DiskError, RaftFatal, StartError};
 pub use group::Progress;
 pub use node::{RaftConfig, RaftNode};
 pub use service::RaftService;
+pub use swarm_disk::Threads;
 pub use timing::RaftTiming;
 pub use transport::Repeats;

@@ -27,6 +27,7 @@ mod rights;
 mod service;
 mod stack;
 mod task;
+mod transfers;
 mod usage;
 pub mod validate;
 mod watch;
@@ -66,11 +67,13 @@ use swarm_proto::v1::{
     UpdateClusterContainerRequest, UpdateClusterRequest, UpdateFileRequest, UpdateNetworkRequest,
     UpdateNodeRequest, UpdateServiceRequest, Version, WatchRequest, object, store_action,
 };
+use swarm_raft::Threads;
 use swarm_store::{Consensus, State};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::transfers::Transfers;
 use crate::clock::{Clock, timestamp};
 use crate::timing::APPLY_MAX;
 
@@ -87,6 +90,7 @@ pub struct Control {
     stopping: CancellationToken,
     watches: Arc<Semaphore>,
     user_watches: swarm_identity::admission::Quota,
+    transfers: Arc<Transfers>,
     /// Who is served; `None` = an agent.
     person: Option<Arc<Person>>,
     /// What is beyond the limits of the person is left out of the state.
@@ -102,13 +106,14 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// The API of the manager on `node_id`. `stopping` ends the watches.
+    /// The API of the manager on `node_id`. `stopping` ends the watches; `threads` expand templates.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
         node_id: NodeId,
         clock: Clock,
         stopping: CancellationToken,
+        threads: Threads,
     ) -> Self {
         Self {
             consensus,
@@ -117,6 +122,7 @@ impl Control {
             stopping,
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             user_watches: watch::user_quota(),
+            transfers: Arc::new(Transfers::new(threads)),
             person: None,
             hides: false,
         }

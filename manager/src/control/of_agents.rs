@@ -1,5 +1,8 @@
 //! What agents ask about their tasks: which are forgotten, and what is in their files.
 
+use std::sync::Arc;
+
+use swarm_identity::UntilSent;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::template::{self, Placeholders};
 use swarm_proto::v1::tasks_server::Tasks;
@@ -13,11 +16,26 @@ use tonic::{Request, Response, Status};
 use super::Control;
 use super::attachment::node_of;
 use super::references::Contents;
+use super::transfers::SMALL_FILE_MAX;
 
 /// A task that is to be removed is as good as gone: its node may ask before it is.
 fn is_forgotten(state: &State, task: &str) -> bool {
     let task = state.task(task);
     task.is_none_or(|task| task.desired_state() == TaskState::Remove)
+}
+
+/// Whether any secret or config of the task is a template.
+fn has_templates(state: &State, task: &Task) -> bool {
+    let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
+    container.is_some_and(|container| {
+        [ObjectKind::Secret, ObjectKind::Config]
+            .into_iter()
+            .any(|kind| {
+                let files = files_of(container, kind).iter();
+                let mut specs = files.filter_map(|file| state.file(kind, &file.id));
+                specs.any(|spec| !spec.template_driver.is_empty())
+            })
+    })
 }
 
 /// What a secret or config of a task holds, for this task.
@@ -46,8 +64,11 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
         node_id: &task.node_id,
         node: &node,
     };
-    // The agent says in which file it is.
-    template::expand(&mut container, place).map_err(Status::invalid_argument)?;
+    // Only templates read the environment.
+    if has_templates(state, task) {
+        // The agent says in which file it is.
+        template::expand(&mut container, place).map_err(Status::invalid_argument)?;
+    }
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
     if is_first {
         contents.check_sizes().map_err(Status::invalid_argument)?;
@@ -89,6 +110,8 @@ impl Tasks for Control {
         request: Request<GetTaskFileRequest>,
     ) -> Result<Response<GetTaskFileResponse>, Status> {
         let node = node_of(&request)?;
+        // First, so that a node's queued requests hold no state.
+        let transfer = self.transfers.begin(&node).await?;
         let state = self.state().await?;
         let request = request.into_inner();
         let task = state.task(&request.task_id).filter(|task| {
@@ -97,8 +120,17 @@ impl Tasks for Control {
         });
         let task =
             task.ok_or_else(|| Status::permission_denied("this node is not to run this task"))?;
-        let data = data(&state, task, request.kind(), &request.id)?;
-        Ok(Response::new(GetTaskFileResponse { data }))
+        let (task, kind, id) = (Arc::clone(task), request.kind(), request.id);
+        let size = state.file(kind, &id).map_or(0, |spec| spec.data.len());
+        let is_costly = size > SMALL_FILE_MAX || has_templates(&state, &task);
+        let work = move || data(&state, &task, kind, &id);
+        let (data, transfer) = match is_costly {
+            true => self.transfers.prepare(transfer, work).await?,
+            false => (work()?, transfer),
+        };
+        let mut response = Response::new(GetTaskFileResponse { data });
+        response.extensions_mut().insert(UntilSent::new(transfer));
+        Ok(response)
     }
 }
 
@@ -147,6 +179,53 @@ mod tests {
         })
     }
 
+    async fn get_secret(
+        bench: &Bench,
+        id: &str,
+        caller: &str,
+    ) -> Result<Response<GetTaskFileResponse>, Status> {
+        let mut request = Request::new(GetTaskFileRequest {
+            task_id: "t".to_owned(),
+            kind: ObjectKind::Secret.into(),
+            id: id.to_owned(),
+        });
+        request.extensions_mut().insert(Caller::Peer(PeerIdentity {
+            node_id: caller.into(),
+            role: NodeRole::Worker,
+            cluster_id: "c1".into(),
+            as_of: 0,
+        }));
+        bench.control.get_file(request).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_gets_no_file_while_its_previous_response_is_unsent() {
+        let bench = Bench::new();
+        let mut with_file = task("t", "web", &[]);
+        let spec = with_file.spec.get_or_insert_default();
+        spec.container.get_or_insert_default().secrets = vec![FileReference {
+            id: "plain".to_owned(),
+            target: "plain".to_owned(),
+            ..FileReference::default()
+        }];
+        with_file.node_id = "n1".to_owned();
+        with_file.status = Some(TaskStatus {
+            state: TaskState::Assigned.into(),
+            ..TaskStatus::default()
+        });
+        bench.write([
+            create(node("n1", "192.0.2.1")),
+            secret("plain", "hunter2", ""),
+            create(service("web", "web", &[])),
+            create(with_file),
+        ]);
+        let unsent = get_secret(&bench, "plain", "n1").await.unwrap();
+        let refused = get_secret(&bench, "plain", "n1").await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unavailable);
+        drop(unsent);
+        get_secret(&bench, "plain", "n1").await.unwrap();
+    }
+
     #[tokio::test]
     async fn only_the_node_of_a_task_reads_its_files_filled_in_for_it() {
         let bench = Bench::new();
@@ -180,18 +259,7 @@ mod tests {
             create(with_files),
         ]);
         let ask = async |id: &str, caller: &str| {
-            let mut request = Request::new(GetTaskFileRequest {
-                task_id: "t".to_owned(),
-                kind: ObjectKind::Secret.into(),
-                id: id.to_owned(),
-            });
-            request.extensions_mut().insert(Caller::Peer(PeerIdentity {
-                node_id: caller.into(),
-                role: NodeRole::Worker,
-                cluster_id: "c1".into(),
-                as_of: 0,
-            }));
-            let answer = bench.control.get_file(request).await;
+            let answer = get_secret(&bench, id, caller).await;
             answer.map(|answer| String::from_utf8(answer.into_inner().data.into()).unwrap())
         };
         assert_eq!(ask("plain", "n1").await.unwrap(), "hunter2");

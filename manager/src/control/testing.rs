@@ -30,6 +30,7 @@ impl Bench {
             NodeId::from("local"),
             Arc::new(|| Duration::from_secs(1_000_000)),
             CancellationToken::new(),
+            swarm_raft::Threads::Callers,
         );
         let bench = Self { consensus, control };
         bench.write([create(cluster("c1"))]);

@@ -1,0 +1,56 @@
+//! Lets one task at a time hold large data in memory.
+
+use std::pin::pin;
+
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, timeout_at};
+
+use crate::timing::TURN_MAX;
+
+/// A fair lock that its waiters give up on when one holder hangs.
+#[derive(Debug, Default)]
+pub(crate) struct Turn {
+    lock: Mutex<()>,
+    /// When the holder last changed.
+    taken_at: parking_lot::Mutex<Option<Instant>>,
+}
+
+impl Turn {
+    /// Waits for the turn. Returns `None` once it has waited [`TURN_MAX`] without a change of the holder.
+    pub async fn take(&self) -> Option<MutexGuard<'_, ()>> {
+        // One future for all rounds keeps the place in the queue.
+        let mut lock = pin!(self.lock.lock());
+        let mut since = Instant::now();
+        loop {
+            if let Ok(guard) = timeout_at(since + TURN_MAX, lock.as_mut()).await {
+                *self.taken_at.lock() = Some(Instant::now());
+                return Some(guard);
+            }
+            let taken_at = *self.taken_at.lock();
+            since = taken_at.filter(|at| *at > since)?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_gives_up_only_when_the_holder_does_not_change() {
+        let turn = Turn::default();
+        let hold = || async {
+            let guard = turn.take().await;
+            // The clock is paused.
+            tokio::time::sleep(TURN_MAX / 3).await;
+            guard.is_some()
+        };
+        let served = join_all((0..8).map(|_| hold())).await;
+        assert_eq!(served, [true; 8]);
+
+        let _hangs = turn.take().await.unwrap();
+        assert!(turn.take().await.is_none());
+    }
+}
