@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use super::filter::{NameMatch, check, passes};
 use super::page::Page;
+use super::references::{Budget, check_new_data};
 use super::{
     Control, bounded, create, error, expecting, found, redact, remove, service, update, validate,
     written,
@@ -96,6 +97,7 @@ macro_rules! verbs {
                 let kind = ObjectKind::$Kind;
                 let given = spec_of(request.spec, kind)?;
                 let mut attempt = 1;
+                let mut budget = Budget::default();
                 loop {
                     let state = self.state().await?;
                     let id = state.resolve(kind, &request.r#ref).map_err(error::resolve)?;
@@ -123,7 +125,7 @@ macro_rules! verbs {
                     }
                     if has_new_data {
                         self.check_rights(&state, &actions)?;
-                        super::references::check_new_data(&state, kind, &id, &spec)?;
+                        check_new_data(&state, kind, &id, &spec, &mut budget)?;
                         let users = state.services().filter(|user| is_replaced(user.spec.as_ref(), kind, &id));
                         let replaced = users.map(|user| service::with_new_tasks(user));
                         actions.extend(replaced.map(|user| update(object::Object::Service(user))));

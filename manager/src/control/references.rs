@@ -4,6 +4,7 @@ mod contents;
 
 use std::collections::HashMap;
 
+use prost::Message as _;
 use swarm_proto::names::file_path;
 use swarm_proto::template::{self, Sample};
 use swarm_proto::v1::{FileSpec, ObjectKind, ServiceSpec};
@@ -13,8 +14,41 @@ use tonic::Status;
 pub(super) use self::contents::Contents;
 use super::error;
 
+/// Bytes of specs and templates after which a request checks no further service.
+const WORK_MAX: usize = 8 << 20;
+
+/// The work that one request spends on size checks. They only report errors early: `GetFile` checks every task.
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    spent: usize,
+}
+
+impl Budget {
+    /// Checks the size of the files that a task of the service would get, unless the budget is spent.
+    pub(super) fn check_sizes<'a>(
+        &mut self,
+        spec: &ServiceSpec,
+        lookup: impl Fn(ObjectKind, &str) -> Option<&'a FileSpec>,
+    ) -> Result<(), String> {
+        if self.spent >= WORK_MAX {
+            return Ok(());
+        }
+        let container = spec.task.as_ref().and_then(|task| task.container.clone());
+        let mut container = container.unwrap_or_default();
+        let sample = Sample::of(&spec.annotations.clone().unwrap_or_default());
+        template::expand(&mut container, sample.placeholders())?;
+        let measured = Contents::new(&container, sample.placeholders(), lookup).check_sizes()?;
+        self.spent += spec.encoded_len() + container.encoded_len() + measured;
+        Ok(())
+    }
+}
+
 /// Names become IDs, and what is not said about a file is filled in. Refuses files that exceed a task's budgets.
-pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Status> {
+pub(super) fn resolve(
+    state: &State,
+    spec: &mut ServiceSpec,
+    budget: &mut Budget,
+) -> Result<(), Status> {
     // Only where there is something to fill in: to change the task's spec is to copy it.
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     if container.is_none_or(|spec| spec.secrets.is_empty() && spec.configs.is_empty()) {
@@ -59,7 +93,8 @@ pub(super) fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), Statu
     if old.is_some_and(|old| old.task == spec.task && old.annotations == spec.annotations) {
         return Ok(());
     }
-    check_sizes(spec, |kind, id| state.file(kind, id)).map_err(Status::invalid_argument)
+    let checked = budget.check_sizes(spec, |kind, id| state.file(kind, id));
+    checked.map_err(Status::invalid_argument)
 }
 
 /// Refuses new data for a secret or config with which a service would exceed a task's budgets.
@@ -68,6 +103,7 @@ pub(super) fn check_new_data(
     kind: ObjectKind,
     id: &str,
     new: &FileSpec,
+    budget: &mut Budget,
 ) -> Result<(), Status> {
     let lookup = |of: ObjectKind, file: &str| match of == kind && file == id {
         true => Some(new),
@@ -75,21 +111,67 @@ pub(super) fn check_new_data(
     };
     let specs = state.services().filter_map(|service| service.spec.as_ref());
     for spec in specs.filter(|spec| uses(Some(spec), kind, id)) {
-        check_sizes(spec, lookup).map_err(|reason| {
+        budget.check_sizes(spec, lookup).map_err(|reason| {
             Status::invalid_argument(format!("service {}: {reason}", spec.name()))
         })?;
     }
     Ok(())
 }
 
-/// Checks the size of the files that a task of the service would get.
-pub(super) fn check_sizes<'a>(
-    spec: &ServiceSpec,
-    lookup: impl Fn(ObjectKind, &str) -> Option<&'a FileSpec>,
-) -> Result<(), String> {
-    let container = spec.task.as_ref().and_then(|task| task.container.clone());
-    let mut container = container.unwrap_or_default();
-    let sample = Sample::of(&spec.annotations.clone().unwrap_or_default());
-    template::expand(&mut container, sample.placeholders())?;
-    Contents::new(&container, sample.placeholders(), lookup).check_sizes()
+#[cfg(test)]
+mod tests {
+    use swarm_proto::v1::{Annotations, FileReference, Secret};
+    use swarm_store::testing::{create, service};
+
+    use super::super::testing::Bench;
+    use super::*;
+
+    #[tokio::test]
+    async fn new_data_is_measured_once_per_service_and_within_one_budget() {
+        const BIG: usize = 500_000;
+        let bench = Bench::new();
+        let file = |name: &str, data: String| FileSpec {
+            annotations: Some(Annotations {
+                name: name.to_owned(),
+                ..Annotations::default()
+            }),
+            data: data.into(),
+            ..FileSpec::default()
+        };
+        bench.write([("big", BIG), ("often", 1)].map(|(id, size)| {
+            create(Secret {
+                id: id.to_owned(),
+                spec: Some(file(id, "x".repeat(size))),
+                ..Secret::default()
+            })
+        }));
+        let user = |number: usize| {
+            let reference = |id: &str, target: String| FileReference {
+                id: id.to_owned(),
+                target,
+                ..FileReference::default()
+            };
+            let mut secrets = vec![reference("big", "big".to_owned())];
+            secrets.extend((0..8).map(|copy| reference("often", format!("copy{copy}"))));
+            let name = format!("user{number}");
+            let mut user = service(&name, &name, &[]);
+            let task = user.spec.as_mut().unwrap().task.as_mut().unwrap();
+            task.container.get_or_insert_default().secrets = secrets;
+            create(user)
+        };
+        let new = FileSpec {
+            template_driver: "golang".to_owned(),
+            ..file("often", "{{secret \"big\"}}".to_owned())
+        };
+        for (users, least) in [(0..1, BIG), (1..40, WORK_MAX)] {
+            bench.write(users.map(user));
+            let state = bench.control.state().await.unwrap();
+            let mut budget = Budget::default();
+            check_new_data(&state, ObjectKind::Secret, "often", &new, &mut budget).unwrap();
+            assert!(
+                (least..least + 2 * BIG).contains(&budget.spent),
+                "{budget:?}"
+            );
+        }
+    }
 }

@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::filter::{NameMatch, any_of, check, passes};
 use super::page::Page;
+use super::references::Budget;
 use super::{
     Control, bounded, create, error, expecting, found, ports, privileges, redact, references,
     remove, revisions, update, validate, written,
@@ -87,7 +88,7 @@ impl Control {
         // What needs no state is refused without asking for one.
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
-        let (new, network) = creation(&state, spec)?;
+        let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
         let warnings = new.spec.as_ref().map(|spec| {
             let mut warnings = ports::closed_everywhere(&state, spec);
@@ -123,7 +124,7 @@ impl Control {
         if old.version() != request.version {
             return Err(error::out_of_sequence());
         }
-        let (new, network) = change(&state, old, spec)?;
+        let (new, network) = change(&state, old, spec, &mut Budget::default())?;
         let state = self
             .write_published(network, update(object::Object::Service(new)))
             .await?;
@@ -166,9 +167,10 @@ impl Control {
 pub(super) fn creation(
     state: &State,
     mut spec: ServiceSpec,
+    budget: &mut Budget,
 ) -> Result<(Service, Option<StoreAction>), Status> {
     resolve_networks(state, &mut spec)?;
-    references::resolve(state, &mut spec)?;
+    references::resolve(state, &mut spec, budget)?;
     privileges::check(state, None, &spec)?;
     let id = random_id();
     ports::check(state, &id, None, &spec)?;
@@ -187,6 +189,7 @@ pub(super) fn change(
     state: &State,
     old: Service,
     mut spec: ServiceSpec,
+    budget: &mut Budget,
 ) -> Result<(Service, Option<StoreAction>), Status> {
     if spec.name() != old.name() {
         return Err(Status::unimplemented("renaming services is not supported"));
@@ -196,7 +199,7 @@ pub(super) fn change(
     }
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec)?;
-    references::resolve(state, &mut spec)?;
+    references::resolve(state, &mut spec, budget)?;
     keep_spelling(old.spec.as_ref(), &mut spec);
     privileges::check(state, old.spec.as_ref(), &spec)?;
     ports::check(state, &old.id, old.spec.as_ref(), &spec)?;

@@ -22,6 +22,7 @@ use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
 use self::plan::{Planned, Wanted};
+use super::references::Budget;
 use super::{Control, create, remove};
 use crate::clock::since_epoch;
 
@@ -65,8 +66,8 @@ impl Control {
             wanted.add(part);
         }
         wanted.check()?;
-        self.carry_out(&wanted.stack, wanted.dry_run, 0, |state, now| {
-            wanted.plan(state, now)
+        self.carry_out(&wanted.stack, wanted.dry_run, 0, |state, now, budget| {
+            wanted.plan(state, now, budget)
         })
         .await
     }
@@ -74,9 +75,12 @@ impl Control {
     pub(super) async fn undo_stack(&self, request: UndoStackRequest) -> Result<StackPlan, Status> {
         let state = self.state().await?;
         let undone = plan::last_to_undo(&state, &request.name)?;
-        self.carry_out(&request.name, request.dry_run, undone, |state, now| {
-            plan::back(state, &request.name, undone, now)
-        })
+        self.carry_out(
+            &request.name,
+            request.dry_run,
+            undone,
+            |state, now, budget| plan::back(state, &request.name, undone, now, budget),
+        )
         .await
     }
 
@@ -111,8 +115,9 @@ impl Control {
         stack: &str,
         dry_run: bool,
         undoes: u64,
-        plan: impl Fn(&Arc<State>, Duration) -> Result<Planned, Status>,
+        plan: impl Fn(&Arc<State>, Duration, &mut Budget) -> Result<Planned, Status>,
     ) -> Result<StackPlan, Status> {
+        let mut budget = Budget::default();
         for attempt in 1.. {
             let state = self.state().await?;
             state.allows(5).map_err(Status::failed_precondition)?;
@@ -120,7 +125,7 @@ impl Control {
                 super::rights::check_stack(&state, person, stack)?;
             }
             let now = (self.clock)();
-            let mut planned = plan(&state, now)?;
+            let mut planned = plan(&state, now, &mut budget)?;
             // Also for a dry run, and before any part is staged.
             self.check_rights(&state, &planned.actions)?;
             self.record_claims(&state, &mut planned.actions, undoes != 0);
@@ -310,7 +315,7 @@ mod tests {
         let mut wanted = Wanted::default();
         parts.into_iter().for_each(|part| wanted.add(part));
         wanted.check()?;
-        let plan = |state: &Arc<State>, now| wanted.plan(state, now);
+        let plan = |state: &Arc<State>, now, budget: &mut Budget| wanted.plan(state, now, budget);
         bench.control.carry_out("shop", false, 0, plan).await
     }
 
@@ -452,5 +457,38 @@ mod tests {
             refused.message().contains("does not belong to stack shop"),
             "{refused}"
         );
+    }
+
+    #[tokio::test]
+    async fn the_services_of_a_stack_share_one_budget_for_size_checks() {
+        let bench = Bench::new();
+        // Each copy of "large" expands to 4 MB.
+        let user = |name: &str, copies: usize| {
+            let reference = |name: &str, target: String| FileReference {
+                name: name.to_owned(),
+                target,
+                ..FileReference::default()
+            };
+            let mut spec = service_spec(name);
+            let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
+            container.secrets = vec![reference("big", "big".to_owned())];
+            let copies = (0..copies).map(|copy| reference("large", format!("copy{copy}")));
+            container.secrets.extend(copies);
+            Part::Service(spec)
+        };
+        let stack = |before: usize| {
+            let large = Part::Secret(FileSpec {
+                annotations: named("large"),
+                data: "{{secret \"big\"}}".repeat(8).into(),
+                template_driver: "golang".to_owned(),
+            });
+            let mut parts = vec![head(false), secret("big", &"x".repeat(500_000)), large];
+            parts.extend((0..before).map(|number| user(&format!("shop_{number}"), 1)));
+            parts.push(user("shop_oversized", 3));
+            parts
+        };
+        let refused = deploy(&bench, stack(1)).await.unwrap_err();
+        assert!(refused.message().contains("more than 8 MiB"), "{refused}");
+        deploy(&bench, stack(3)).await.unwrap();
     }
 }

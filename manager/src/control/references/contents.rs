@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 
 use swarm_proto::names::file_path;
 use swarm_proto::template::{self, Placeholders, TASK_FILES_MAX, TASK_TEMPLATES_MAX};
@@ -60,21 +61,29 @@ impl<'a> Contents<'a> {
         })
     }
 
-    /// Checks the size of each file and of all together, without expanding any.
+    /// Checks the size of each file and of all together, without expanding any. Returns the bytes of templates that it
+    /// has measured; a file that is mounted several times is measured once.
     ///
     /// # Errors
     /// The file at which a budget is exceeded.
-    pub fn check_sizes(&self) -> Result<(), String> {
+    pub fn check_sizes(&self) -> Result<usize, String> {
         let (mut templates, mut all) = (0, 0);
+        let mut measured: HashMap<(ObjectKind, &str), usize> = HashMap::new();
         // A missing file is reported when its template is expanded.
         let find = |function: &str, name: &str| Some(self.find(function, name).unwrap_or_default());
         for (kind, file, spec) in &self.files {
             let named = |reason: String| format!("{} {}: {reason}", kind.word(), file.name);
             let mut size = spec.data.len();
             if !spec.template_driver.is_empty() {
-                let text = text_of(spec).map_err(named)?;
-                // The source counts too: it takes time to read, even if it expands to nothing.
-                size = size.max(template::measure(text, self.place, &find).map_err(named)?);
+                size = match measured.entry((*kind, file.id.as_str())) {
+                    Entry::Occupied(known) => *known.get(),
+                    Entry::Vacant(new) => {
+                        let text = text_of(spec).map_err(named)?;
+                        let expanded = template::measure(text, self.place, &find).map_err(named)?;
+                        // The source counts too: it takes time to read, even if it expands to nothing.
+                        *new.insert(size.max(expanded))
+                    }
+                };
                 templates += size;
             }
             all += size;
@@ -90,7 +99,7 @@ impl<'a> Contents<'a> {
                 limit >> 20
             )));
         }
-        Ok(())
+        Ok(measured.values().sum())
     }
 }
 

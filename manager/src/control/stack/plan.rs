@@ -17,9 +17,8 @@ use swarm_store::{ProposeError, State};
 use tonic::Status;
 
 use super::super::files::is_replaced;
-use super::super::{
-    create, error, expecting, network, references, remove, service, update, validate,
-};
+use super::super::references::Budget;
+use super::super::{create, error, expecting, network, remove, service, update, validate};
 use crate::clock::{since_epoch, timestamp};
 
 /// The label that says to which stack an object belongs: Docker's.
@@ -94,7 +93,12 @@ impl Wanted {
     }
 
     /// What is to be done at this state.
-    pub(super) fn plan(&self, state: &Arc<State>, now: Duration) -> Result<Planned, Status> {
+    pub(super) fn plan(
+        &self,
+        state: &Arc<State>,
+        now: Duration,
+        budget: &mut Budget,
+    ) -> Result<Planned, Status> {
         let mut planner = Planner {
             stack: &self.stack,
             state: State::clone(state),
@@ -105,6 +109,7 @@ impl Wanted {
             },
             renewed: HashSet::new(),
             takes_back: self.takes_back,
+            budget,
         };
         planner.services_gone(self)?;
         for spec in &self.networks {
@@ -173,6 +178,7 @@ struct Planner<'a> {
     renewed: HashSet<String>,
     /// The way back from a deployment, and no file.
     takes_back: bool,
+    budget: &'a mut Budget,
 }
 
 impl Planner<'_> {
@@ -390,7 +396,8 @@ impl Planner<'_> {
             ..spec.clone()
         };
         let Some(old) = self.state.service_by_name(name).cloned() else {
-            let (mut new, network) = service::creation(&self.state, spec).map_err(named)?;
+            let (mut new, network) =
+                service::creation(&self.state, spec, self.budget).map_err(named)?;
             new.volume_claims = claims.to_vec();
             let actions = network.into_iter();
             let actions = actions.chain([create(object::Object::Service(new))]);
@@ -413,7 +420,7 @@ impl Planner<'_> {
             task.force_update = forced + u64::from(is_renewed);
         }
         let (mut new, network) =
-            service::change(&self.state, Service::clone(&old), spec).map_err(named)?;
+            service::change(&self.state, Service::clone(&old), spec, self.budget).map_err(named)?;
         for claim in claims {
             if !new
                 .volume_claims
@@ -449,11 +456,13 @@ impl Planner<'_> {
             if let Some(old) = self.state.service(&id) {
                 let new = service::with_new_tasks(old);
                 if let Some(spec) = &new.spec {
-                    references::check_sizes(spec, |kind, id| self.state.file(kind, id)).map_err(
-                        |reason| {
-                            Status::invalid_argument(format!("service {}: {reason}", spec.name()))
-                        },
-                    )?;
+                    let state = &self.state;
+                    let checked = self
+                        .budget
+                        .check_sizes(spec, |kind, id| state.file(kind, id));
+                    checked.map_err(|reason| {
+                        Status::invalid_argument(format!("service {}: {reason}", spec.name()))
+                    })?;
                 }
                 self.act(vec![update(object::Object::Service(new))])?;
             }
@@ -682,6 +691,7 @@ pub(super) fn back(
     stack: &str,
     number: u64,
     now: Duration,
+    budget: &mut Budget,
 ) -> Result<Planned, Status> {
     let mut wanted = Wanted {
         stack: stack.to_owned(),
@@ -707,7 +717,7 @@ pub(super) fn back(
             }
         }
     }
-    wanted.plan(state, now)
+    wanted.plan(state, now, budget)
 }
 
 impl Planned {
