@@ -11,7 +11,7 @@ use swarm_proto::defaults::NODE_CERT_LIFE;
 use swarm_proto::v1::{
     DiskUse, Finding, Hop, HopState, InfoResponse, NodeAvailability, Report, Severity,
 };
-use swarm_store::Member;
+use swarm_store::{Member, is_older_than};
 
 use crate::why::{self, Place, View, standing};
 use crate::words::{self, span};
@@ -282,7 +282,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
         for problem in &known.problems {
             found.tell(Severity::Warning, subject.clone(), problem, "");
         }
-        if known.feature_level < newest && known.feature_level > 0 {
+        if is_older_than(&known, newest) {
             let text = format!("runs an older swarmd ({})", known.engine_version);
             found.tell(
                 Severity::Note,
@@ -495,5 +495,44 @@ fn certificates(view: &View<'_>, found: &mut Found) {
             let text = format!("ends in {}: then no node trusts another", span(left));
             found.tell(Severity::Error, "root certificate".to_owned(), text, "");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use swarm_proto::level::LEVEL;
+    use swarm_store::State;
+    use swarm_store::testing::{cluster, create, node, transaction};
+
+    use super::*;
+
+    #[test]
+    fn a_node_of_the_first_release_is_reported_as_older() {
+        let described = |id: &str, level: u32, version: &str| {
+            let mut node = node(id, "192.0.2.1");
+            let description = node.description.get_or_insert_default();
+            description.feature_level = level;
+            description.engine_version = version.to_owned();
+            create(node)
+        };
+        let made = transaction([
+            create(cluster("c")),
+            described("current", LEVEL, "0.1.0"),
+            described("first", 0, "0.1.0"),
+            described("joining", 0, ""),
+        ]);
+        let state = State::default().apply(1, &made).unwrap().state;
+        let mut found = Found::default();
+        nodes(
+            &View::new(&state, Duration::ZERO),
+            &Facts::default(),
+            &mut found,
+        );
+        let older = found
+            .0
+            .iter()
+            .filter(|one| one.text.contains("older swarmd"));
+        let older: Vec<&str> = older.map(|one| one.subject.as_str()).collect();
+        assert_eq!(older, ["node first"]);
     }
 }

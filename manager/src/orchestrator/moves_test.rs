@@ -221,13 +221,17 @@ fn a_task_that_may_hold_data_in_its_container_is_not_moved() {
     };
     let set_level = |world: &mut World, level| {
         world.change_node(&nodes[0], |node| {
-            node.description.get_or_insert_default().feature_level = level;
+            let description = node.description.get_or_insert_default();
+            description.feature_level = level;
+            description.engine_version = "0.1.0".to_owned();
         });
     };
-    // An older agent does not report it.
-    set_level(&mut world, 7);
-    assert_eq!(rebalanced(&mut world, 10), 0);
-    assert!(reasons(&world)[0].contains("upgrade"));
+    // An older agent does not report it. The first release has level 0.
+    for level in [0, 7] {
+        set_level(&mut world, level);
+        assert_eq!(rebalanced(&mut world, 10), 0);
+        assert!(reasons(&world)[0].contains("upgrade"));
+    }
     set_level(&mut world, swarm_proto::level::LEVEL);
     assert!(reasons(&world).is_empty());
     assert!(!rebalance::plan(world.state(), 10, Duration::ZERO).is_empty());

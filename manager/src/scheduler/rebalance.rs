@@ -13,7 +13,7 @@ use swarm_proto::v1::{
     Move, Service, SkippedService, StoreAction, Task, UpdateOrder, UpdateState, object,
 };
 use swarm_proto::volumes::UNMOUNTED_VOLUME;
-use swarm_store::State;
+use swarm_store::{State, is_older_than};
 use tokio::time::Instant;
 
 use super::filter::Needs;
@@ -61,7 +61,7 @@ fn hidden_data(state: &State, task: &Task) -> Option<String> {
         return Some(reason.message.clone());
     }
     let node = state.node(&task.node_id)?.description.as_ref()?;
-    (1..OWNERSHIP).contains(&node.feature_level).then(|| {
+    is_older_than(node, OWNERSHIP).then(|| {
         format!(
             "node {} cannot report whether the image has a VOLUME without a mount: upgrade its swarmd",
             node.hostname

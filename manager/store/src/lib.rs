@@ -34,6 +34,6 @@ pub use consensus::{Consensus, Leadership, Member, MembershipError, ProposeError
 pub use kinds::{ResolveError, files_of, uses};
 pub use objects::{AnyObject, Event};
 pub use snapshot::{DecodeError, PIECE_MAX, split};
-pub use state::{Applied, State};
+pub use state::{Applied, State, is_older_than};
 pub use store::{Change, Store, Watch, WatchError};
 pub use swarm_proto::v1::{ObjectKind, Rejection};

@@ -79,7 +79,7 @@ impl State {
     #[must_use]
     pub fn node_older_than(&self, level: u32) -> Option<&NodeDescription> {
         let mut described = self.nodes().filter_map(|node| node.description.as_ref());
-        described.find(|known| reported_level(known).is_some_and(|has| has < level))
+        described.find(|known| is_older_than(known, level))
     }
 
     /// The feature level of the oldest manager.
@@ -168,6 +168,13 @@ impl State {
 /// The feature level of a manager; `None` for a worker, and while the node has not said it yet.
 fn level_of(node: &Node) -> Option<u32> {
     reported_level(node.description.as_ref()?).filter(|_| node.role() == NodeRole::Manager)
+}
+
+/// Whether the node has reported a feature level below `level`. The first release reports 0 and counts as level 1; a node
+/// whose agent has not registered yet is not older than any level.
+#[must_use]
+pub fn is_older_than(description: &NodeDescription, level: u32) -> bool {
+    reported_level(description).is_some_and(|has| has < level)
 }
 
 /// The feature level of a node, with the first release as level 1; `None` until its agent has registered.

@@ -410,10 +410,21 @@ async fn a_team_cannot_take_the_names_of_another_stack() {
 
 #[tokio::test]
 async fn a_new_volume_is_refused_while_the_service_runs_on_a_level_7_worker() {
+    a_new_volume_is_refused_on_a_worker_of_level(7).await;
+}
+
+#[tokio::test]
+async fn a_new_volume_is_refused_while_the_service_runs_on_a_worker_of_the_first_release() {
+    a_new_volume_is_refused_on_a_worker_of_level(0).await;
+}
+
+async fn a_new_volume_is_refused_on_a_worker_of_level(level: u32) {
     let bench = Bench::new();
     let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
     let mut old = node("n1", "192.0.2.1");
-    old.description.get_or_insert_default().feature_level = 7;
+    let description = old.description.get_or_insert_default();
+    description.feature_level = level;
+    description.engine_version = "0.1.0".to_owned();
     let db = make(&root, spec("shop", "db", &["shop_data"]))
         .await
         .unwrap();

@@ -8,7 +8,7 @@ use std::cell::OnceCell;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::{Rights, Service, VolumeClaim};
 use swarm_proto::volumes::assign_command;
-use swarm_store::State;
+use swarm_store::{State, is_older_than};
 
 use super::effects::{Effects, NamedVolume};
 use super::names::Names;
@@ -107,7 +107,7 @@ impl<'a> Volumes<'a> {
         let state = self.state;
         let nodes = (state.tasks_of_service(&service.id))
             .filter_map(|task| state.node(&task.node_id)?.description.as_ref());
-        let older = nodes.filter(|node| (1..OWNERSHIP).contains(&node.feature_level));
+        let older = nodes.filter(|node| is_older_than(node, OWNERSHIP));
         let hostname = older.map(|node| node.hostname.as_str()).min();
         hostname.filter(|_| state.feature_level() >= OWNERSHIP)
     }
