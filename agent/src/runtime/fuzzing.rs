@@ -14,12 +14,13 @@ use swarm_proto::v1::{ContainerSpec, HostOptions};
 
 use super::ContainerConfig;
 use super::images::layer::{self, LayerError};
-use super::images::{pull, registry, store};
+use super::images::{pull, registry};
 use super::logs::file;
 use super::shim::exec;
 use super::spec::bundle::{self, ImageConfig, NodeFacts};
 use super::spec::host::HostFacts;
 use super::spec::user::{self, UserSpec};
+use super::tree::remove_tree;
 use crate::owner::Owner;
 
 /// What one layer may take here.
@@ -91,7 +92,7 @@ impl Bench {
         assert_eq!(fs::read(&victim).expect("it is ours"), b"untouched");
         let meta = fs::symlink_metadata(&victim).expect("it is ours");
         assert_eq!((meta.nlink(), meta.mode() & 0o7777 & 0o111), (1, 0));
-        store::remove_tree(&path("fs")).expect("it is ours");
+        remove_tree(&path("fs")).expect("it is ours");
         result
     }
 }
@@ -295,6 +296,7 @@ pub fn log_and_exec(data: &[u8]) {
 /// Valid inputs.
 pub mod seeds {
     use super::*;
+    use crate::runtime::images::store::digest_of;
 
     fn archive(fill: impl FnOnce(&mut tar::Builder<Vec<u8>>) -> std::io::Result<()>) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
@@ -379,7 +381,7 @@ pub mod seeds {
     /// For [`super::registry_answer`].
     #[must_use]
     pub fn registry_answer() -> Vec<Vec<u8>> {
-        let digest = store::digest_of(b"x");
+        let digest = digest_of(b"x");
         vec![
             format!(
                 r#"{{"schemaVersion":2,"config":{{"digest":"{digest}","size":9}},"layers":[{{"digest":"{digest}","size":9}}]}}"#

@@ -27,7 +27,7 @@ use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 use self::make::private_dir;
 use super::attach::Joining;
 use super::images::pull::{ImageLimits, Puller, blocking, parse};
-use super::images::store::{ImageStore, remove_tree};
+use super::images::store::ImageStore;
 use super::logs::file::LogLimits;
 use super::logs::follow;
 use super::logs::kept::KeptLogs;
@@ -36,6 +36,7 @@ use super::shim::record::{self, names, read_exit};
 use super::spec::cdi;
 use super::spec::host::HostFacts;
 use super::spec::seccomp::Compiled;
+use super::tree::remove_tree;
 use super::{
     Container, ContainerConfig, ContainerState, ExecConfig, ExecSession, Exit, LogOptions,
     LogStream, Runtime, RuntimeError, exec,

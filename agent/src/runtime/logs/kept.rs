@@ -15,8 +15,8 @@ use swarm_proto::TaskId;
 use swarm_proto::defaults::TASK_HISTORY;
 use swarm_proto::v1::Task;
 
-use crate::runtime::images::store::remove_tree;
 use crate::runtime::shim::record::names;
+use crate::runtime::tree::remove_tree;
 
 /// Bytes of all kept logs together. The newest one is kept whatever its size.
 const TOTAL: u64 = 1 << 30;

@@ -33,10 +33,10 @@ use super::record::{ShimConfig, load, names, write_exit, write_json};
 use super::stdio::{listen, null_stdio, pipe, receive_terminal, set_nonblocking};
 use super::{exec, files, rootfs, targets};
 use crate::process::Process;
-use crate::runtime::images::store::remove_tree;
 use crate::runtime::logs::file::{LogLimits, LogWriter, Splitter};
 use crate::runtime::spec::devices;
 use crate::runtime::spec::user::Credentials;
+use crate::runtime::tree::remove_tree;
 use crate::runtime::{Exit, cgroup};
 
 /// Runs this process as a container's shim if it was started as one.

@@ -30,11 +30,11 @@ use super::entry::{self, Aside, Entry};
 use super::record::{ShimConfig, names};
 use super::reports::{self, Reports};
 use super::stdio::resize;
-use crate::runtime::images::store::remove_tree;
 use crate::runtime::spec::capabilities::capabilities;
 use crate::runtime::spec::host;
 use crate::runtime::spec::seccomp::{Filter, UNCONFINED};
 use crate::runtime::spec::user::Credentials;
+use crate::runtime::tree::remove_tree;
 
 /// The three streams of a process without terminal, or the socket that gets the terminal.
 pub(crate) enum Stdio3 {

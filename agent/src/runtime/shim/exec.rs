@@ -28,8 +28,8 @@ use super::record::{self, names};
 use super::{children, rootfs, stdio};
 use crate::process::{Process, kill_family};
 use crate::runtime::cgroup;
-use crate::runtime::images::store;
 use crate::runtime::spec::bundle::merge_env;
+use crate::runtime::tree::remove_tree;
 
 /// Longest frame in either direction.
 pub(crate) const MAX_FRAME: usize = 1 << 20;
@@ -222,7 +222,7 @@ impl Entered {
             let pid = engine::enter(
                 &config, dir, process, &identity, &scratch, stdio, privileged,
             );
-            let _ = store::remove_tree(&console_path);
+            let _ = remove_tree(&console_path);
             let entered = entered(pid?);
             let terminal = stdio::receive_terminal(&console).map_err(step("get terminal"))?;
             stdio::set_nonblocking(&terminal).map_err(step("set up terminal"))?;

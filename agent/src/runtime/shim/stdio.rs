@@ -9,7 +9,7 @@ use std::path::Path;
 use nix::fcntl::OFlag;
 use nix::unistd::pipe2;
 
-use crate::runtime::images::store::remove_tree;
+use crate::runtime::tree::remove_tree;
 
 /// The agent's pipes must not stay open.
 pub(crate) fn null_stdio() -> io::Result<()> {
