@@ -326,7 +326,7 @@ impl Lab {
     /// Not within `limit`.
     pub fn wait_ready(&self, limit: Duration) -> Result<()> {
         let first = &self.hosts()[0];
-        wait_until(limit, "every node is Ready", || {
+        time_until(limit, "every node is Ready", || {
             let listing = self.swarm(
                 first,
                 &[
@@ -433,7 +433,7 @@ impl Lab {
         }
         self.save()?;
         // A process that has ended will never answer: no need to go on waiting.
-        let answers = wait_until(
+        let answers = time_until(
             Duration::from_secs(20),
             &format!("swarmd of {host} answers"),
             || {
@@ -854,16 +854,43 @@ pub fn images() -> Result<Vec<String>> {
         .collect())
 }
 
-/// Calls `look` until it finds what it looks for; errors end it at once only after the limit.
+/// Calls `look` until it returns a value. Its errors are retried.
+///
+/// A call usually starts a program, so the pause grows with the wait, up to a quarter of a second. Use [`time_until`]
+/// where the duration is measured.
 ///
 /// # Errors
-/// Nothing was found within `limit`; the error says what, and the last failure.
+/// Nothing was found within `limit`; the error has `what` and the last failure.
 pub fn wait_until<T>(
     limit: Duration,
     what: &str,
+    look: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
+    poll(limit, what, Duration::from_millis(250), look)
+}
+
+/// Like [`wait_until`], with the shortest pause throughout.
+///
+/// # Errors
+/// As [`wait_until`].
+pub fn time_until<T>(
+    limit: Duration,
+    what: &str,
+    look: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
+    poll(limit, what, POLL_PAUSE_MIN, look)
+}
+
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
+
+fn poll<T>(
+    limit: Duration,
+    what: &str,
+    pause_max: Duration,
     mut look: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let end = Instant::now() + limit;
+    let begin = Instant::now();
+    let end = begin + limit;
     loop {
         ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         let last = match look() {
@@ -877,7 +904,7 @@ pub fn wait_until<T>(
                 None => Err(anyhow!("waited {limit:?} in vain until {what}")),
             };
         }
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep((begin.elapsed() / 4).clamp(POLL_PAUSE_MIN, pause_max));
     }
 }
 

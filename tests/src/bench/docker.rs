@@ -10,7 +10,7 @@ use super::machine::Conditions;
 use super::report::{Report, Samples, Section};
 use crate::cluster::{Cluster, nginx};
 use crate::engine::Engine;
-use crate::lab::wait_until;
+use crate::lab::time_until;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
@@ -93,7 +93,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
                 "h1",
                 &[&create[..], &["--replicas", &count, &image]].concat(),
             )?;
-            wait_until(Duration::from_secs(120), "the tasks run", || {
+            time_until(Duration::from_secs(120), "the tasks run", || {
                 let format = "{{.CurrentState}}";
                 let text = docker("h1", &["service", "ps", "web", "--format", format])?;
                 let running = text.lines().filter(|line| line.starts_with("Running"));
@@ -102,7 +102,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
             creates.push(start.elapsed().as_secs_f64());
             let start = Instant::now();
             docker("h1", &["service", "rm", "web"])?;
-            wait_until(Duration::from_secs(120), "the containers are gone", || {
+            time_until(Duration::from_secs(120), "the containers are gone", || {
                 for host in HOSTS {
                     let left = docker(host, &["ps", "-aq", "--filter", "name=web"])?;
                     if !left.trim().is_empty() {
