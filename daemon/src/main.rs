@@ -55,6 +55,8 @@ fn main() -> ExitCode {
     if let Some(code) = reexecuted() {
         return code;
     }
+    #[cfg(target_env = "gnu")]
+    release_large_buffers();
     let args = Args::parse();
     if args.feature_level {
         println!("{}", swarm_proto::level::LEVEL);
@@ -109,6 +111,19 @@ fn look_up_without_modules() {
     ] {
         // SAFETY: both texts end with a zero and live for ever; no other thread runs yet.
         unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
+    }
+}
+
+/// Makes the allocator return large buffers to the kernel when they are freed.
+///
+/// By default glibc raises its threshold to the largest buffer freed so far, and each thread's arena then retains such buffers.
+#[cfg(target_env = "gnu")]
+fn release_large_buffers() {
+    const LARGE: c_int = 1 << 20;
+    // SAFETY: `mallopt` takes no pointers, and no other thread runs yet.
+    unsafe {
+        nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, LARGE);
+        nix::libc::mallopt(nix::libc::M_TRIM_THRESHOLD, 2 * LARGE);
     }
 }
 
