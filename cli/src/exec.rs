@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::engine::session::{self, End, How};
-use crate::engine::{Call, Engine};
+use crate::engine::{Call, Engine, Resolved};
 use crate::failure::{Failure, Result};
 use crate::terminal::{self, Piece, Raw, Writer};
 use crate::whereabouts;
@@ -77,9 +77,9 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
     let engine = Engine::of(target);
-    if engine.own_container(place).await?.is_some() {
+    let Resolved::Task(task) = engine.resolve(place).await? else {
         return in_container(&flags, place, command, env, &engine).await;
-    }
+    };
     for (given, flag) in [
         (flags.detach, "--detach"),
         (flags.privileged, "--privileged"),
@@ -89,7 +89,7 @@ pub async fn run(flags: Exec, target: &Target) -> Result {
         }
     }
     let daemon = Daemon::connect(target).await?;
-    in_task(&flags, place, command, env, &daemon).await
+    in_task(&flags, &task, command, env, &daemon).await
 }
 
 async fn in_container(

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::engine::session::Frames;
-use crate::engine::{Call, Engine};
+use crate::engine::{Call, Engine, Resolved};
 use crate::failure::Result;
 use crate::output;
 use crate::output::human::{now, parse_time};
@@ -81,10 +81,13 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
         until: time("until", &flags.until)?,
     };
     let engine = Engine::of(target);
-    if let Some(container) = engine.own_container(&flags.task).await? {
-        let tty = container["Config"]["Tty"] == true;
-        return of_container(&flags, &request, tty, &engine).await;
-    }
+    let request = match engine.resolve(&flags.task).await? {
+        Resolved::Standalone(container) => {
+            let tty = container["Config"]["Tty"] == true;
+            return of_container(&flags, &request, tty, &engine).await;
+        }
+        Resolved::Task(task) => LogsRequest { task, ..request },
+    };
     let daemon = &Daemon::connect(target).await?;
     let mut stream = match daemon.local().logs(request).await {
         Ok(stream) => stream.into_inner(),

@@ -21,6 +21,17 @@ pub use self::body::{Lines, Pieces, upload};
 pub use self::target::Target;
 use crate::failure::{Failure, Result};
 
+/// The length of the container IDs that `ps` prints.
+const SHORT_ID: usize = 12;
+
+/// What a name or an ID refers to.
+pub enum Resolved {
+    /// A standalone container, as `inspect` returns it.
+    Standalone(Value),
+    /// Possibly a task: the reference to look up.
+    Task(String),
+}
+
 /// Most bytes of an answer that is read as a whole.
 const ANSWER_MAX: usize = 256 << 20;
 /// What is no part of a path as it is. Names of images have slashes and colons.
@@ -136,23 +147,26 @@ impl Engine {
         }
     }
 
-    /// A person's own container of this name or ID, if there is one; those of tasks are none.
-    pub async fn own_container(&self, reference: &str) -> Result<Option<Value>> {
+    /// Resolves the argument of `exec` or `logs`.
+    pub async fn resolve(&self, reference: &str) -> Result<Resolved> {
+        let as_given = Resolved::Task(reference.to_owned());
         if self.target.remote().is_none() && !self.target.docker_socket().exists() {
-            // A swarmd that is older than this program.
-            return Ok(None);
+            // An older swarmd, without the Docker API.
+            return Ok(as_given);
         }
-        match self
-            .call(Call::get(&["containers", reference, "json"]))
-            .await
-        {
-            Ok(found) => {
-                let of_task = &found["Config"]["Labels"]["com.docker.swarm.task.id"];
-                Ok(of_task.is_null().then_some(found))
-            }
-            Err(failure) if failure.is_missing() => Ok(None),
-            Err(failure) => Err(failure),
-        }
+        let inspect = Call::get(&["containers", reference, "json"]);
+        let found = match self.call(inspect).await {
+            Ok(found) => found,
+            Err(failure) if failure.is_missing() => return Ok(as_given),
+            Err(failure) => return Err(failure),
+        };
+        let task = found["Config"]["Labels"]["com.docker.swarm.task.id"].as_str();
+        Ok(match task {
+            None => Resolved::Standalone(found),
+            // A shorter prefix of a container's ID may also be the prefix of another task's ID.
+            Some(task) if reference.len() >= SHORT_ID => Resolved::Task(task.to_owned()),
+            Some(_) => as_given,
+        })
     }
 
     /// Sends a request. The answer is one that says "done": others are failures.

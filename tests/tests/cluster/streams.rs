@@ -114,6 +114,8 @@ const EXECS: &[(&str, i32, &str)] = &[
 fn exec_carries_what_it_is_given_and_leaves_nothing_behind() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.service("h1", "box", 1, &["--init", &busybox(), "sleep", "1000000"])?;
+    let by_container_id = "id=$(swarm ps -q) && swarm logs $id && swarm exec $id echo reached";
+    ensure!(cluster.host_sh("h1", by_container_id)? == "reached\n");
     // Somebody reads the first page for longer than connections may be silent elsewhere.
     let pager = "swarm exec box.1 head -c 30000000 /dev/zero | (sleep 35; wc -c)";
     let pager = cluster
