@@ -57,6 +57,9 @@ pub(crate) const DEMOTED: Duration = Duration::from_secs(2);
 /// What an agent needs to register with another manager, and that one to report it.
 pub(crate) const REGISTERED: Duration = Duration::from_millis(250);
 
+/// The longest time that agents get to register again when the heartbeat period is shortened.
+pub(crate) const PERIOD_CHANGE_MAX: Duration = Duration::from_secs(15);
+
 /// After a recovery, nodes have so long to find the manager: each of the lost ones may cost them five seconds first.
 /// Longer: the tasks of nodes that are gone run elsewhere so much later.
 pub(crate) const AWAITED_MAX: Duration = Duration::from_secs(30);

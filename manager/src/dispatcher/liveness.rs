@@ -69,6 +69,8 @@ struct LivenessInner {
     tracker: Mutex<Option<Tracker>>,
     standing: Mutex<Standing>,
     hearing: watch::Sender<Hearing>,
+    /// The cluster's heartbeat period, so that sessions need not watch the whole state.
+    period: watch::Sender<Duration>,
     /// A report changes the verdict.
     news: Notify,
     /// A node has applied a newer revision.
@@ -107,9 +109,11 @@ impl Liveness {
     /// manager's node.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>, node_id: NodeId, connect: Connect) -> Self {
+        let period = heartbeat_period(&consensus.store().state());
         Self {
             shared: Arc::new(LivenessInner {
                 consensus,
+                period: watch::Sender::new(period),
                 node_id,
                 connect,
                 heard: Mutex::default(),
@@ -202,8 +206,35 @@ impl Liveness {
         true
     }
 
+    /// Returns when the cluster's heartbeat period is shorter than `period`.
+    pub(super) async fn period_shortened(&self, period: Duration) {
+        let mut changes = self.shared.period.subscribe();
+        // The store is read because the channel may be behind it. The sender lives as long as `self`.
+        while heartbeat_period(&self.shared.consensus.store().state()) >= period {
+            let _ = changes.changed().await;
+        }
+    }
+
+    async fn publish_period(&self) {
+        let store = self.shared.consensus.store();
+        let mut state = store.state();
+        loop {
+            let period = heartbeat_period(&state);
+            (self.shared.period).send_if_modified(|old| std::mem::replace(old, period) != period);
+            state = store.wait_for(state.index() + 1).await;
+        }
+    }
+
     /// Reports until it is cancelled. Runs on every manager.
     pub(super) async fn run_reporter(self, cancel: CancellationToken) {
+        tokio::select! {
+            biased;
+            () = self.report_until_cancelled(cancel) => {}
+            () = self.publish_period() => {}
+        }
+    }
+
+    async fn report_until_cancelled(&self, cancel: CancellationToken) {
         let mut leadership = self.shared.consensus.leadership();
         let mut client: Option<(String, LivenessClient<Channel>)> = None;
         let mut refused_since = None;
@@ -218,6 +249,7 @@ impl Liveness {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
+                () = self.period_shortened(period) => {}
                 // What follows in a moment goes with it.
                 () = self.shared.urgent.notified() => tokio::time::sleep(TOGETHER).await,
                 // A new leader should not wait for the first report.
@@ -544,6 +576,28 @@ mod tests {
         assert!(!tracker.heard("a".into(), 0, &by(), start + 4 * SECOND));
         let verdict = tracker.judge(&state, start + 4 * SECOND);
         assert_eq!(changes(&verdict), [("b", NodeState::Ready, "")]);
+    }
+
+    #[test]
+    fn nodes_get_time_to_learn_a_shorter_period() {
+        let with_period = |period: Duration| {
+            let mut cluster = swarm_store::testing::cluster("c");
+            cluster.spec.get_or_insert_default().heartbeat_period = period.try_into().ok();
+            let made = transaction([create(cluster), create(node("a", "192.0.2.1"))]);
+            State::default().apply(1, &made).expect("valid").state
+        };
+        let (slow, fast) = (with_period(30 * SECOND), with_period(SECOND));
+        let start = Instant::now();
+        let mut tracker = Tracker::default();
+        tracker.heard("a".into(), 0, &by(), start);
+        assert_eq!(tracker.judge(&slow, start).observations, []);
+        let changed = start + 20 * SECOND;
+        let verdict = tracker.judge(&fast, changed);
+        assert_eq!(verdict.observations, []);
+        let end = changed + crate::timing::PERIOD_CHANGE_MAX;
+        assert_eq!(verdict.next, Some(end));
+        let verdict = tracker.judge(&fast, end);
+        assert_eq!(changes(&verdict), [("a", NodeState::Down, SILENT)]);
     }
 
     #[test]

@@ -156,9 +156,13 @@ impl Session {
     /// Returns why the session is over.
     async fn serve(&self, mut inbound: Streaming<AgentMessage>) -> Status {
         match Box::pin(self.begin(&mut inbound)).await {
-            Ok(mut registered) => {
+            Ok((mut registered, period)) => {
                 let updates = &mut registered.updates;
                 tokio::select! {
+                    // An agent learns the period only when it registers.
+                    () = self.sessions.liveness.period_shortened(period) => {
+                        Status::unavailable("the heartbeat period has changed")
+                    }
                     ended = self.read(&mut inbound, &registered.queue) => ended,
                     ended = self.write(updates) => ended,
                     ended = &mut registered.ended => {
@@ -170,11 +174,11 @@ impl Session {
         }
     }
 
-    /// The agent introduces itself; it is registered if its node is a member.
+    /// The agent introduces itself; it is registered if its node is a member. Also returns the heartbeat period it was given.
     async fn begin(
         &self,
         inbound: &mut Streaming<AgentMessage>,
-    ) -> Result<super::hub::Registered, Status> {
+    ) -> Result<(super::hub::Registered, std::time::Duration), Status> {
         let patience = grace(heartbeat_period(&self.store_state()));
         let first = tokio::time::timeout(patience, inbound.message()).await;
         let first =
@@ -209,7 +213,7 @@ impl Session {
         let relay = &self.sessions.relay;
         relay.began(&self.node_id, &self.session_id, &self.outbound);
         tracing::debug!(session = %self.session_id, "the agent has registered");
-        Ok(registered)
+        Ok((registered, period))
     }
 
     fn store_state(&self) -> Arc<State> {

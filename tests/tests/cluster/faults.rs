@@ -286,6 +286,38 @@ fn session_manager(cluster: &Cluster, worker: &str, managers: &[&str]) -> Result
 }
 
 #[test]
+fn shortening_the_heartbeat_period_marks_no_node_down() -> Result<()> {
+    let mut cluster = Cluster::up(3, 2)?;
+    cluster.host_sh("h1", "swarm cluster update --dispatcher-heartbeat 60s")?;
+    // They register with the long period.
+    for host in ["h2", "h3"] {
+        cluster.stop(host)?;
+        cluster.start(host)?;
+    }
+    let global = ["--mode=global", &busybox(), "sleep", "1000000"];
+    cluster.service("h1", "everywhere", 3, &global)?;
+    cluster.host_sh("h1", "swarm cluster update --dispatcher-heartbeat 1s")?;
+    // The new period is in force once a silent node is Down.
+    cluster.pause("h3")?;
+    let down = wait_until(PATIENCE, "a node is Down", || {
+        let nodes = cluster.host_sh("h1", "swarm node ls --format {{.Hostname}}={{.Status}}")?;
+        Ok(nodes.contains("h3=Down").then_some(nodes))
+    });
+    cluster.resume("h3")?;
+    let down = down?;
+    ensure!(down.matches("=Ready").count() == 2, "{down}");
+    let tasks = cluster.host_sh(
+        "h1",
+        "swarm service ps everywhere --format {{.Node}}={{.DesiredState}}",
+    )?;
+    let elsewhere = tasks.lines().filter(|task| !task.starts_with("h3"));
+    let elsewhere: Vec<&str> = elsewhere.collect();
+    let all_kept = elsewhere.len() == 2 && elsewhere.iter().all(|task| task.ends_with("=Running"));
+    ensure!(all_kept, "{tasks}");
+    Ok(())
+}
+
+#[test]
 fn agents_whose_managers_are_lost_keep_their_tasks() -> Result<()> {
     let mut cluster = Cluster::up(4, 3)?;
     let managers = ["h1", "h2", "h3"];

@@ -10,7 +10,7 @@ use swarm_store::State;
 
 use super::standing::DOUBTFUL_AFTER;
 use super::time::{elsewhere, grace, heartbeat_period};
-use crate::timing::AWAITED_MAX;
+use crate::timing::{AWAITED_MAX, PERIOD_CHANGE_MAX};
 
 /// So many of the nodes that fall silent together are Down at once. More are rather a cluster that hears nobody, and
 /// moving all their tasks would keep it from hearing them.
@@ -36,6 +36,10 @@ pub struct Tracker {
     /// What the nodes that are there when this leader begins are given beyond a grace period.
     extra: Duration,
     doubt: Doubt,
+    /// The heartbeat period that nodes are held to.
+    period: Duration,
+    /// When a shorter period takes effect.
+    shortened_at: Option<Instant>,
 }
 
 /// How many of those that fall silent are Down so far. Many at once have some time more each to be heard.
@@ -153,7 +157,7 @@ impl Tracker {
     /// Compares what was heard with what is stored. A node that is looked for
     /// the first time has a whole grace period from now on.
     pub fn judge(&mut self, state: &State, now: Instant) -> Findings {
-        let period = heartbeat_period(state);
+        let period = self.period_in_force(heartbeat_period(state), now);
         let grace = grace(period);
         // When the leader itself did not run for a while, nor did whoever takes in
         // the reports: that was nobody's silence, and all get a grace period again.
@@ -164,7 +168,10 @@ impl Tracker {
         }
         self.nodes.retain(|id, _| state.node(id).is_some());
         let silent = self.silent_managers(state, period, now);
-        let mut verdict = Findings::default();
+        let mut verdict = Findings {
+            next: self.shortened_at,
+            ..Findings::default()
+        };
         let extra = std::mem::take(&mut self.extra);
         let mut falling_silent = Vec::new();
         for node in state.nodes() {
@@ -232,6 +239,19 @@ impl Tracker {
         }
         self.due = verdict.next;
         verdict
+    }
+
+    /// A longer period applies at once, a shorter one after the agents have had time to register again.
+    fn period_in_force(&mut self, configured: Duration, now: Instant) -> Duration {
+        if configured < self.period {
+            let delay = grace(self.period).min(PERIOD_CHANGE_MAX);
+            if now < *self.shortened_at.get_or_insert(now + delay) {
+                return self.period;
+            }
+        }
+        self.shortened_at = None;
+        self.period = configured;
+        configured
     }
 
     /// The managers whose agents are better off elsewhere: they have not reported for so long
