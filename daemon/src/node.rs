@@ -252,7 +252,7 @@ impl Node {
         }
         // A node whose managers are all gone from where they were is told where they are now, and stays who it is.
         if let Some(known) = &*member {
-            let answer = JoinClusterResponse {
+            let mut answer = JoinClusterResponse {
                 node_id: known.identity.node_id().to_string(),
                 role: known.identity.role().into(),
             };
@@ -263,6 +263,11 @@ impl Node {
                 // It cannot ask before it has renewed its certificate there.
                 Err(_) if is_expired => {}
                 Err(status) => return Err(status),
+            }
+            // A later epoch has no manager of an earlier one.
+            let own_epoch = (known.agent.session().borrow().info.as_ref()).map(|info| info.epoch);
+            if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
+                answer.set_role(NodeRole::Worker);
             }
             settings.remotes = remotes;
             settings.save(&self.on.data_dir).map_err(failed)?;

@@ -185,7 +185,8 @@ fn an_expelled_manager_keeps_its_log_and_can_go_back_to_it() -> Result<()> {
         &format!("echo {key} | {go_back} | grep SWMTKN"),
     )?;
     for host in ["h3", "h1"] {
-        sh(&cluster, host, &join)?;
+        let said = sh(&cluster, host, &join)?;
+        ensure!(said.contains("as a worker"), "{host}: {said}");
     }
     ready(&cluster, "h2", 3)?;
     sh(
