@@ -130,7 +130,7 @@ impl Ps {
             ("Image", text("Image")),
             (
                 "Command",
-                format!("{:?}", cut(&text("Command"), COMMAND_SHOWN)),
+                Value::from(cut(&text("Command"), COMMAND_SHOWN)).to_string(),
             ),
             (
                 "CreatedAt",

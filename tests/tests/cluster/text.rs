@@ -90,12 +90,16 @@ fn control_characters_are_escaped_in_tables_and_messages_but_not_in_streams_or_j
         ("swarm service inspect -f '{{json .Spec.Labels}}' bad", "/k"),
         ("swarm inspect box", "/0/Config/Labels/k"),
     ] {
-        let json: Value = serde_json::from_str(&output(&cluster, script)?)?;
+        let text = output(&cluster, script)?;
+        ensure!(!text.contains('\u{9b}'), "{script}: {text:?}");
+        let json: Value = serde_json::from_str(&text)?;
         ensure!(
             json.pointer(pointer) == Some(&HOSTILE.into()),
             "{script}: {json}"
         );
     }
+    let command = output(&cluster, "swarm ps --no-trunc --filter name=box")?;
+    ensure!(command.contains(ESCAPED[0]), "{command}");
     for script in [
         "swarm logs box",
         "swarm service logs --raw talker",

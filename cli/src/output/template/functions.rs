@@ -60,7 +60,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
             _ => last().len(),
         }
         .into(),
-        "json" => args.last().unwrap_or(&Value::Null).to_string().into(),
+        "json" => swarm_text::escape(&args.last().unwrap_or(&Value::Null).to_string()).into(),
         "lower" => last().to_lowercase().into(),
         "upper" => last().to_uppercase().into(),
         "title" => {
