@@ -29,8 +29,6 @@ mod verify;
 
 #[cfg(test)]
 mod testing;
-#[cfg(test)]
-mod tls_test;
 
 pub use authorize::{
     Allowed, AuthorizeLayer, Check, Refusal, TABLE, authorize, is_removed, removed,
@@ -50,3 +48,6 @@ pub use server::{Connection, Limits, Listener, LocalListener, grpc_server};
 pub use token::{JoinToken, TokenError, role_of, same_token};
 pub use tunnel::Tunnel;
 pub use until_sent::UntilSent;
+
+#[cfg(test)]
+mod tests;

@@ -451,5 +451,4 @@ async fn supervise(leader_loop: LeaderLoop, context: LoopContext) {
 }
 
 #[cfg(test)]
-#[path = "leader_test.rs"]
 mod tests;

@@ -732,5 +732,4 @@ fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalState, Named> 
 }
 
 #[cfg(test)]
-#[path = "store_test.rs"]
 mod tests;

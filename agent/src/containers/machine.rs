@@ -805,5 +805,4 @@ impl Machine {
 }
 
 #[cfg(test)]
-#[path = "machine_test.rs"]
 mod tests;

@@ -439,5 +439,4 @@ fn health(given: &Health) -> Result<Option<Value>, String> {
 }
 
 #[cfg(test)]
-#[path = "body_test.rs"]
 mod tests;

@@ -745,5 +745,4 @@ pub struct Update {
 }
 
 #[cfg(test)]
-#[path = "flags_test.rs"]
 mod tests;

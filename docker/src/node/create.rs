@@ -650,5 +650,4 @@ fn ports(host: &HostConfig, config: &Create) -> Result<Vec<PublishedBinding>, Re
 }
 
 #[cfg(test)]
-#[path = "create_test.rs"]
 mod tests;

@@ -526,5 +526,4 @@ fn error(status: &TaskStatus) -> &str {
 }
 
 #[cfg(test)]
-#[path = "write_test.rs"]
 mod tests;

@@ -544,5 +544,4 @@ impl DiskWriter {
 }
 
 #[cfg(test)]
-#[path = "log_test.rs"]
 mod tests;

@@ -723,5 +723,4 @@ fn managers_of(state: &State) -> Vec<ManagerPeer> {
 }
 
 #[cfg(test)]
-#[path = "hub_test.rs"]
 mod tests;

@@ -9,16 +9,12 @@
 
 mod allocator;
 mod apply;
-#[cfg(test)]
-mod apply_test;
 pub mod consensus;
 mod draft;
 mod epoch;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod index;
-#[cfg(test)]
-mod invariants_test;
 mod kinds;
 mod objects;
 mod rejection;
@@ -37,3 +33,6 @@ pub use snapshot::{DecodeError, PIECE_MAX, split};
 pub use state::{Applied, State, is_older_than};
 pub use store::{Change, Store, Watch, WatchError};
 pub use swarm_proto::v1::{ObjectKind, Rejection};
+
+#[cfg(test)]
+mod tests;

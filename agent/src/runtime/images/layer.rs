@@ -763,5 +763,4 @@ fn xattr_set(file: BorrowedFd<'_>, key: &[u8], value: &[u8]) -> io::Result<()> {
 }
 
 #[cfg(test)]
-#[path = "layer_test.rs"]
 mod tests;

@@ -253,5 +253,4 @@ fn invalid(message: String) -> io::Error {
 }
 
 #[cfg(test)]
-#[path = "extract_test.rs"]
 mod tests;

@@ -470,5 +470,4 @@ fn published_address(port: &PortConfig) -> Result<(), Invalid> {
 }
 
 #[cfg(test)]
-#[path = "service_test.rs"]
 mod tests;

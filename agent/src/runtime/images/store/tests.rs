@@ -1,0 +1,150 @@
+//! Tests of `store.rs`.
+
+use super::*;
+
+fn record(reference: &str, layer: &str, config: &[u8]) -> ImageRecord {
+    ImageRecord {
+        reference: reference.into(),
+        digests: vec![digest_of(reference.as_bytes())],
+        manifest: digest_of(b"manifest"),
+        config: digest_of(config),
+        layers: vec![digest_of(layer.as_bytes())],
+        kept: false,
+    }
+}
+
+fn store_with(records: &[(&str, &str, &[u8])]) -> (tempfile::TempDir, ImageStore) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(dir.path()).unwrap();
+    for (reference, layer, config) in records {
+        let record = record(reference, layer, config);
+        if !store.has_layer(&record.layers[0]) {
+            let layer = store.new_layer().unwrap();
+            store
+                .keep_layer(&layer, &record.layers[0], &Borrowed::default())
+                .unwrap();
+        }
+        store.put_blob(&record.config, config).unwrap();
+        store.put_record(&record).unwrap();
+    }
+    (dir, store)
+}
+
+#[test]
+fn an_image_is_found_by_reference_and_by_digest_only_while_whole() {
+    let (_dir, store) = store_with(&[("r/a:1", "layer", b"config")]);
+    let found = store.find("r/a:1").unwrap();
+    assert_eq!(store.find_digest(&digest_of(b"r/a:1")).unwrap(), found);
+    assert_eq!(store.find("r/a:2"), None);
+    remove_tree(
+        &store
+            .layers_dir()
+            .join(ImageStore::layer_name(&found.layers[0])),
+    )
+    .unwrap();
+    assert_eq!(store.find("r/a:1"), None);
+    assert_eq!(store.find_digest(&digest_of(b"r/a:1")), None);
+}
+
+#[test]
+fn a_layer_counts_where_it_is_topmost() {
+    let layers = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+    assert_eq!(topmost_once(&layers("e a e b e")), layers("a b e"));
+    assert_eq!(topmost_once(&layers("a b a c")), layers("b a c"));
+}
+
+#[test]
+fn a_damaged_configuration_is_not_used() {
+    let (dir, store) = store_with(&[("r/a:1", "layer", b"config")]);
+    let hex = digest_of(b"config");
+    fs::write(dir.path().join("blobs/sha256").join(&hex[7..]), b"other").unwrap();
+    assert_eq!(store.find("r/a:1"), None);
+}
+
+#[test]
+fn a_layer_whose_name_collides_is_not_mistaken_for_another() {
+    let (_dir, store) = store_with(&[("r/a:1", "layer", b"config")]);
+    let real = digest_of(b"layer");
+    let mut other = real.clone();
+    other.replace_range(70..71, if &real[70..71] == "0" { "1" } else { "0" });
+    assert!(store.has_layer(&real));
+    assert!(!store.has_layer(&other));
+}
+
+#[test]
+fn sweep_keeps_what_is_named_or_used_and_layers_that_are_shared() {
+    let (dir, store) = store_with(&[
+        ("r/kept:1", "base", b"one"),
+        ("r/gone:1", "base", b"two"),
+        ("r/gone:2", "own", b"three"),
+        ("r/used:1", "used", b"four"),
+    ]);
+    fs::write(dir.path().join("downloads/x.part"), b"half").unwrap();
+    let keep = BTreeSet::from(["r/kept:1".to_owned()]);
+    let configs = BTreeSet::from([digest_of(b"four")]);
+    let none = BTreeSet::new();
+    let sweep = || store.sweep(&keep, &configs, &none, Duration::ZERO).unwrap();
+    let mut swept = sweep();
+    assert_eq!(std::mem::take(&mut swept.layers).len(), 1);
+    assert_eq!(
+        swept,
+        Swept {
+            images: 2,
+            layers: Vec::new(),
+            blobs: 2,
+            downloads: 1,
+            next: None,
+        }
+    );
+    assert!(store.find("r/kept:1").is_some());
+    assert!(store.find("r/used:1").is_some());
+    assert!(store.find("r/gone:1").is_none());
+    assert_eq!(sweep(), Swept::default());
+}
+
+#[test]
+fn an_image_stays_until_it_was_not_used_for_a_while() {
+    let (dir, store) = store_with(&[("r/a:1", "layer", b"config")]);
+    let none = BTreeSet::new();
+    let hour = Duration::from_secs(3600);
+    let sweep = || {
+        let swept = store.sweep(&none, &none, &none, hour).unwrap();
+        (swept.images, swept.next)
+    };
+    let (images, next) = sweep();
+    assert_eq!(images, 0);
+    assert!(next.unwrap() <= hour);
+    // Pulled long ago, and in use until now.
+    let path = store.record_path("r/a:1");
+    let aged = |ago: Duration| {
+        let then = SystemTime::now() - ago;
+        File::open(&path).unwrap().set_modified(then).unwrap();
+    };
+    aged(3 * hour);
+    store.used_until_now(&digest_of(b"config")).unwrap();
+    assert_eq!(sweep().0, 0);
+    aged(3 * hour);
+    store.used_until_now(&digest_of(b"another")).unwrap();
+    assert_eq!(sweep(), (1, None));
+    assert_eq!(fs::read_dir(dir.path().join("layers")).unwrap().count(), 0);
+}
+
+#[test]
+fn half_made_things_are_gone_after_a_restart() {
+    let (dir, store) = store_with(&[]);
+    store.new_layer().unwrap();
+    ImageStore::open(dir.path()).unwrap();
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while fs::read_dir(dir.path().join("tmp")).unwrap().count() > 0 {
+        assert!(std::time::Instant::now() < deadline, "they are still there");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn only_lower_case_sha256_digests_name_files() {
+    assert!(parse_digest(&digest_of(b"x")).is_some());
+    assert_eq!(parse_digest("sha256:../../etc/passwd"), None);
+    assert_eq!(parse_digest(&digest_of(b"x").to_uppercase()), None);
+    assert_eq!(parse_digest("sha512:00"), None);
+}

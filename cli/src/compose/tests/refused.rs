@@ -1,0 +1,271 @@
+//! What the loader says of files that it refuses: the exact sentences.
+
+use super::load::loaded;
+
+#[test]
+fn problems_are_said_in_one_sentence() {
+    for (keys, problem) in [
+        (
+            "pid: service:db",
+            "pid: must be host (given: \"service:db\")",
+        ),
+        (
+            "deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}",
+            "deploy.resources.reservations.devices.capabilities: must be [gpu], or have `driver: cdi` beside it (given: a list)",
+        ),
+        (
+            "configs: [{source: a, mode: 440}]",
+            "configs: \"a\" is not below `configs:` of the file: add it there",
+        ),
+        (
+            "volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 700}}]",
+            "volumes.tmpfs.mode: must be octal with a zero before it, e.g. 0440 (given: \"700\")",
+        ),
+        (
+            "deploy: {replicas: x}",
+            "deploy.replicas: must be a whole number, e.g. 3 (given: \"x\")",
+        ),
+        (
+            "imagge: x",
+            "imagge: there is no such key: did you mean `image`?",
+        ),
+        ("xyzzy: x", "xyzzy: there is no such key"),
+        (
+            "network_mode: service:db",
+            "network_mode: must be host; for all else use `networks` (given: \"service:db\")",
+        ),
+        (
+            "volumes: [data:/d]",
+            "volumes: the volume \"data\" is not below `volumes:` of the file: add it there, or write ./data for a directory",
+        ),
+        (
+            "volumes: [./a:b]",
+            "volumes: must have an absolute path in the container, e.g. data:/var/lib/data (given: \"./a:b\")",
+        ),
+        (
+            "networks: [front]",
+            "networks: the network \"front\" is not below `networks:` of the file: add it there",
+        ),
+        (
+            "secrets: [key]",
+            "secrets: \"key\" is not below `secrets:` of the file: add it there",
+        ),
+        (
+            "ports: ['x:80']",
+            "ports: invalid port \"x\" in \"x:80\": it must be a number from 1 to 65535",
+        ),
+        (
+            "restart: sometimes",
+            "restart: must be no, always, unless-stopped or on-failure:3 (given: \"sometimes\")",
+        ),
+        (
+            "stop_grace_period: 5",
+            "stop_grace_period: must be a duration, e.g. 1m30s (given: \"5\")",
+        ),
+        (
+            "mem_limit: much",
+            "mem_limit: must be a size, e.g. 512M (given: \"much\")",
+        ),
+        (
+            "environment: [{A: 1}]",
+            "environment: must be KEY=value, e.g. TZ=UTC (given: a map)",
+        ),
+        (
+            "environment: {A: [1]}",
+            "environment.A: must be a text (given: a list)",
+        ),
+        ("depends_on: [db]", "depends_on: there is no service \"db\""),
+        (
+            "depends_on: [web]",
+            "depends_on: services wait for each other: web → web",
+        ),
+        (
+            "logging: {driver: fluentd}",
+            "logging.driver: must be json-file, local, none, journald, syslog or otlp (given: \"fluentd\")",
+        ),
+        (
+            "logging: {driver: syslog, options: {syslog-address: here}}",
+            "logging.options.syslog-address: must be as in udp://host:514, tcp://host:514, tcp+tls://host:6514 or unix:///dev/log (given: \"here\")",
+        ),
+        (
+            "logging: {options: {max-sise: 1m}}",
+            "logging.options.max-sise: unknown log opt \"max-sise\" for json-file log driver: there are max-size and max-file",
+        ),
+        (
+            "deploy: {schedule: '@daily', mode: global-job}",
+            "deploy.schedule: must be minute, hour, day, month and weekday, e.g. \"*/5 * * * *\" (given: \"@daily\")",
+        ),
+        (
+            "deploy: {mode: global, replicas: 2}",
+            "deploy.replicas: a global service has one task on each node: leave this out",
+        ),
+        (
+            "scale: 2, deploy: {replicas: 3}",
+            "scale: says something else than services.web.deploy.replicas: leave one out",
+        ),
+        (
+            "command: ''",
+            "command: cannot be empty: write the whole program in `entrypoint`, e.g. [sh, -c, ./run]",
+        ),
+        (
+            "image: ''",
+            "image: must be the name of an image, e.g. nginx:1 (given: \"\")",
+        ),
+        ("tty: 5", "tty: must be true or false (given: \"5\")"),
+        (
+            "env_file: none.env",
+            "env_file: the file none.env is not there",
+        ),
+        ("build: .", ""),
+    ] {
+        let keys = format!(
+            "{}{keys}",
+            if keys.starts_with("image") {
+                ""
+            } else {
+                "image: nginx, "
+            }
+        );
+        let result = loaded(&format!("services:\n  web: {{{keys}}}"), &[], &[]);
+        match problem {
+            "" => assert_eq!(result.unwrap().warnings.len(), 1),
+            problem => assert_eq!(
+                result.unwrap_err(),
+                [format!("compose.yaml:2: services.web.{problem}")]
+            ),
+        }
+    }
+}
+
+#[test]
+fn files_that_cannot_be_read_are_named() {
+    for (text, problem) in [
+        ("", "compose.yaml: this file is empty"),
+        (
+            "- a",
+            "compose.yaml:1: a Compose file begins with keys, e.g. services:",
+        ),
+        (
+            "a: b\na: c",
+            "compose.yaml:2: `a` is there twice, also in line 1: leave one out",
+        ),
+        (
+            "a:\n\tb: c",
+            "compose.yaml:2: a line cannot begin with a tab: use spaces",
+        ),
+        (
+            "a: !foo b",
+            "compose.yaml:1: the tag !foo is not known: there are !reset and !override",
+        ),
+        (
+            "<<: b",
+            "compose.yaml:1: `<<` takes a map or a list of maps, e.g. <<: *common",
+        ),
+        (
+            "services: {web: {build: .}}",
+            "compose.yaml:1: services.web.build: is not done here: build the image, push it, and name it with `image`",
+        ),
+        (
+            "services: {web: {}}",
+            "compose.yaml:1: services.web: must have an image, e.g. image: nginx:1",
+        ),
+        (
+            "services: {web: {image: 'a:${VERSION:?say which}'}}",
+            "compose.yaml:1: services.web.image: the variable VERSION must be set: say which",
+        ),
+        ("include: [none.yaml]", "none.yaml: this file is not there"),
+        (
+            "include: [compose.yaml]",
+            "compose.yaml:1: include: the file includes itself in the end (given: \"compose.yaml\")",
+        ),
+        (
+            "include: ['https://a/b']",
+            "compose.yaml:1: include: must be a file on this machine: fetch it first (given: \"https://a/b\")",
+        ),
+        (
+            "services: {a: {extends: b}, b: {extends: a}}",
+            "compose.yaml:1: services.a.extends: the service extends itself in the end",
+        ),
+        (
+            "services: {a: {extends: b}}",
+            "compose.yaml:1: services.a.extends: there is no service `b` to extend",
+        ),
+        (
+            "secrets: {a: {file: none}}",
+            "compose.yaml:1: secrets.a.file: the file none is not there",
+        ),
+        (
+            "secrets: {a: {environment: NONE}}",
+            "compose.yaml:1: secrets.a.environment: must be a variable that is set (given: \"NONE\")",
+        ),
+        (
+            "secrets: {a: }",
+            "compose.yaml:1: secrets.a: must say where it comes from, e.g. file: ./password.txt, or external: true",
+        ),
+        (
+            "networks: {a: {driver: weave}}",
+            "compose.yaml:1: networks.a.driver: must be overlay, which reaches all nodes, or macvlan (given: \"weave\")",
+        ),
+        (
+            "volumes: {a: {driver: rexray}}",
+            "compose.yaml:1: volumes.a.driver: must be local, which also mounts NFS by `driver_opts` (given: \"rexray\")",
+        ),
+    ] {
+        let problems = loaded(text, &[], &[]).unwrap_err();
+        assert_eq!(
+            problems.first().map(String::as_str),
+            Some(problem),
+            "{problems:#?}"
+        );
+    }
+}
+
+#[test]
+fn all_problems_are_told_together_up_to_a_number() {
+    let text = "services:\n  web:\n    image: [a]\n    tty: 5\nvolumes: 7\n";
+    assert_eq!(
+        loaded(text, &[], &[]).unwrap_err(),
+        [
+            "compose.yaml:3: services.web.image: must be a text (given: a list)",
+            "compose.yaml:4: services.web.tty: must be true or false (given: \"5\")",
+            "compose.yaml:5: volumes: must be a map, e.g. name: value (given: \"7\")",
+        ]
+    );
+    let many: String = (0..100).map(|number| format!("key{number}: 1\n")).collect();
+    let problems = loaded(&many, &[], &[]).unwrap_err();
+    assert_eq!(
+        (problems.len(), problems[20].as_str()),
+        (21, "there are 80 more problems")
+    );
+}
+
+#[test]
+fn files_that_would_never_end_are_refused() {
+    let mut laughs = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
+    for level in 1..12 {
+        let alias = format!("*a{}", level - 1);
+        laughs += &format!("a{level}: &a{level} [{}]\n", [alias.as_str(); 9].join(", "));
+    }
+    let chain: String = (0..60)
+        .map(|one| format!("a{}: &a{} {{b: *a{one}}}\n", one + 1, one + 1))
+        .collect();
+    let services: String = (0..99)
+        .map(|one| format!("  s{one}: {{extends: s{}}}\n", one + 1))
+        .collect();
+    let long = "k: a\n".to_owned() + &"#".repeat(9 << 20);
+    for (text, part) in [
+        (laughs, "more than 1000000 values"),
+        ("[".repeat(100_000), "more than 50 levels deep"),
+        (format!("a0: &a0 x\n{chain}"), "more than 50 levels deep"),
+        (
+            format!("services:\n{services}  s99: {{image: a}}"),
+            "extends itself in the end",
+        ),
+        (long, "has more than 8 MB"),
+        ("a: &a [*a]".to_owned(), "inside of what it names"),
+        (format!("a: {}x", "${A:-".repeat(1000)), "levels deep"),
+    ] {
+        let problems = loaded(&text, &[], &[]).unwrap_err();
+        assert!(problems[0].contains(part), "{problems:#?}");
+    }
+}

@@ -1,0 +1,164 @@
+use proptest::prelude::*;
+
+use super::*;
+
+#[test]
+fn every_flag_stands_in_the_table() {
+    let table = include_str!("../../../../docs/flags.md");
+    let command = <Create as clap::Args>::augment_args(clap::Command::new("create"));
+    for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
+        assert!(table.contains(&format!("| `--{flag}` |")), "--{flag}");
+    }
+}
+
+#[test]
+fn ports_are_published_in_all_forms_of_dockers_and_at_addresses() {
+    let read = |text: &str| -> Vec<(String, u32, u32, PortProtocol, PublishMode)> {
+        let ports = publish(text).unwrap().into_iter();
+        ports
+            .map(|port| {
+                let (protocol, mode) = (port.protocol(), port.publish_mode());
+                (
+                    port.address,
+                    port.published_port,
+                    port.target_port,
+                    protocol,
+                    mode,
+                )
+            })
+            .collect()
+    };
+    use PortProtocol::{Tcp, Udp};
+    use PublishMode::{Host, Ingress};
+    let none = String::new;
+    assert_eq!(read("8080:80"), [(none(), 8080, 80, Tcp, Ingress)]);
+    assert_eq!(read("80"), [(none(), 0, 80, Tcp, Ingress)]);
+    assert_eq!(
+        read("8080-8081:80-81/udp"),
+        [
+            (none(), 8080, 80, Udp, Ingress),
+            (none(), 8081, 81, Udp, Ingress)
+        ]
+    );
+    assert_eq!(
+        read("mode=host,published=8080,target=80"),
+        [(none(), 8080, 80, Tcp, Host)]
+    );
+    assert_eq!(read("target=80"), [(none(), 0, 80, Tcp, Ingress)]);
+    assert_eq!(
+        read("8080-8081:80"),
+        [
+            (none(), 8080, 80, Tcp, Ingress),
+            (none(), 8081, 80, Tcp, Ingress)
+        ]
+    );
+    let local = || "127.0.0.1".to_owned();
+    assert_eq!(
+        read("127.0.0.1:5432:5432"),
+        [(local(), 5432, 5432, Tcp, Ingress)]
+    );
+    assert_eq!(read("127.0.0.1::80"), [(local(), 0, 80, Tcp, Ingress)]);
+    assert_eq!(
+        read("published=node.labels.public:53,target=53,protocol=udp"),
+        [("node.labels.public".to_owned(), 53, 53, Udp, Ingress)]
+    );
+}
+
+#[test]
+fn bad_ports_are_named() {
+    for (wrong, what) in [
+        ("mode=host,published=99999,target=80", "99999"),
+        ("mode=host,published=8080", "target"),
+        ("mode=maybe,target=80", "maybe"),
+        ("target=80,colour=red", "colour"),
+        ("mode=host,target=80,protocol=smtp", "smtp"),
+        ("80-90:80-81", "80-90:80-81"),
+        ("x:80", "x:80"),
+        ("00-90/tcp", "00-90"),
+        ("8080:0", "port 0"),
+    ] {
+        let error = publish(wrong).unwrap_err();
+        assert!(error.contains(what), "{error}");
+    }
+}
+
+#[test]
+fn mounts_are_read() {
+    let bind = mount("type=bind,src=/a,dst=/b,ro,bind-propagation=rshared").unwrap();
+    assert_eq!(bind.r#type(), MountType::Bind);
+    assert_eq!((bind.source.as_str(), bind.target.as_str()), ("/a", "/b"));
+    assert!(bind.read_only);
+    assert_eq!(bind.bind_propagation, "rshared");
+    let volume =
+        mount("src=data,dst=/d,volume-nocopy,volume-label=a=b,volume-opt=type=nfs").unwrap();
+    assert!(volume.no_copy && volume.r#type() == MountType::Volume);
+    assert_eq!(volume.volume_options["type"], "nfs");
+    assert!(mount("type=bind,src=/a,dst=/d,volume-nocopy").is_err());
+    let tmpfs = mount("type=tmpfs,target=/t,tmpfs-size=64m,tmpfs-mode=1770").unwrap();
+    assert_eq!(
+        (tmpfs.tmpfs_size_bytes, tmpfs.tmpfs_mode),
+        (64 << 20, 0o1770)
+    );
+    for wrong in [
+        "type=bind,target=/b",
+        "type=bind,source=/a",
+        "type=magic,target=/b",
+        "type=tmpfs,target=/t,tmpfs-mode=9",
+        "type=bind,source=/a,target=/b,tmpfs-size=1",
+        "colour=red,target=/b",
+        "target=/b,ro=perhaps",
+        "",
+    ] {
+        assert!(mount(wrong).is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn networks_are_names_or_fields() {
+    assert_eq!(network("net").unwrap().target, "net");
+    let full = network("name=net,alias=DB,driver-opt=k=v").unwrap();
+    assert_eq!(full.target, "net");
+    assert_eq!(full.aliases, ["db"]);
+    assert_eq!(full.driver_opts["k"], "v");
+    assert!(network("alias=db").is_err());
+    assert!(network("name=n,colour=red").is_err());
+}
+
+#[test]
+fn an_entrypoint_is_split_as_a_shell_does() {
+    assert_eq!(
+        words("sh -c 'a b' \"c \\\" d\" e\\ f ''").unwrap(),
+        ["sh", "-c", "a b", "c \" d", "e f", ""]
+    );
+    assert!(words("'open").is_err());
+    assert!(words("end\\").is_err());
+}
+
+#[test]
+fn only_spread_is_a_preference() {
+    assert!(preference("spread=node.labels.zone").is_ok());
+    assert!(
+        preference("pack=node.id")
+            .unwrap_err()
+            .contains("only spread")
+    );
+    assert!(preference("spread").is_err());
+}
+
+#[test]
+fn a_variable_without_a_value_is_taken_from_here_or_removed_there() {
+    assert_eq!(env("A=1").unwrap(), "A=1");
+    assert_eq!(env("SURELY_NOT_SET_HERE").unwrap(), "SURELY_NOT_SET_HERE");
+    assert!(env("=x").is_err());
+}
+
+proptest! {
+    #[test]
+    fn parsing_never_panics(text in "[a-z0-9=,:/\\-'\" ]{0,40}") {
+        let _ = publish(&text);
+        let _ = mount(&text);
+        let _ = network(&text);
+        let _ = words(&text);
+        let _ = preference(&text);
+    }
+}

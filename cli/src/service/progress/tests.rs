@@ -1,0 +1,216 @@
+//! Tests of `progress.rs`.
+
+use swarm_proto::v1::{
+    GlobalMode, Meta, ServiceMode, ServiceSpec, TaskStatus, Version, service_mode,
+};
+
+use super::*;
+
+fn service(version: u64, replicas: Option<u64>) -> Service {
+    let mut spec = ServiceSpec::default();
+    match replicas {
+        Some(replicas) => common::set_replicas(&mut spec, replicas).unwrap(),
+        None => {
+            spec.mode = Some(ServiceMode {
+                mode: Some(service_mode::Mode::Global(GlobalMode {})),
+            });
+        }
+    }
+    Service {
+        id: "s".to_owned(),
+        meta: Some(Meta {
+            version: Some(Version { index: version }),
+            ..Meta::default()
+        }),
+        spec: Some(spec),
+        spec_version: Some(Version { index: version }),
+        ..Service::default()
+    }
+}
+
+fn task(id: &str, slot: u64, spec_version: u64, state: TaskState) -> Task {
+    Task {
+        id: id.to_owned(),
+        service_id: "s".to_owned(),
+        slot,
+        meta: Some(Meta {
+            version: Some(Version {
+                index: id.len() as u64,
+            }),
+            ..Meta::default()
+        }),
+        status: Some(TaskStatus {
+            state: state.into(),
+            ..TaskStatus::default()
+        }),
+        desired_state: TaskState::Running.into(),
+        spec_version: Some(Version {
+            index: spec_version,
+        }),
+        ..Task::default()
+    }
+}
+
+fn event(action: WatchAction, object: object::Object) -> WatchEvent {
+    WatchEvent {
+        action: action.into(),
+        object: Some(Object {
+            object: Some(object),
+        }),
+    }
+}
+
+fn progress(service: Service, tasks: Vec<Task>) -> Progress {
+    let mut progress = Progress::new(&service);
+    progress.take(event(
+        WatchAction::Snapshot,
+        object::Object::Service(service),
+    ));
+    for task in tasks {
+        progress.take(event(WatchAction::Create, object::Object::Task(task)));
+    }
+    progress
+}
+
+fn texts(view: &View) -> Vec<&str> {
+    view.lines.iter().map(|(_, text)| text.as_str()).collect()
+}
+
+#[test]
+fn bars_are_drawn_as_people_know_them() {
+    let progress = progress(
+        service(5, Some(2)),
+        vec![
+            task("a", 1, 5, TaskState::Running),
+            task("b", 2, 5, TaskState::Preparing),
+        ],
+    );
+    let view = progress.view();
+    assert_eq!(
+        texts(&view),
+        [
+            "overall progress: 1 out of 2 tasks",
+            "1/2: running   [==================================================>]",
+            "2/2: preparing [=================================>                 ]",
+        ]
+    );
+    assert!(!view.converged);
+}
+
+#[test]
+fn a_service_has_converged_when_all_run_and_nothing_else_does() {
+    let mut two = progress(
+        service(5, Some(2)),
+        vec![
+            task("a", 1, 5, TaskState::Running),
+            task("b", 2, 5, TaskState::Running),
+        ],
+    );
+    assert!(two.view().converged);
+    // A third one that is still there after a scale-down.
+    two.take(event(
+        WatchAction::Create,
+        object::Object::Task(task("c", 3, 5, TaskState::Running)),
+    ));
+    assert!(!two.view().converged);
+    two.take(event(
+        WatchAction::Remove,
+        object::Object::Task(task("c", 3, 5, TaskState::Running)),
+    ));
+    assert!(two.view().converged);
+    assert!(progress(service(5, Some(0)), vec![]).view().converged);
+}
+
+#[test]
+fn tasks_of_the_old_spec_do_not_count() {
+    let mut old = task("a", 1, 4, TaskState::Running);
+    old.spec = Some(
+        swarm_proto::v1::TaskSpec {
+            force_update: 1,
+            ..Default::default()
+        }
+        .into(),
+    );
+    let progress = progress(service(5, Some(1)), vec![old]);
+    assert!(!progress.view().converged);
+}
+
+#[test]
+fn an_update_that_goes_on_has_not_converged() {
+    let mut updating = service(5, Some(1));
+    updating.update_status = Some(UpdateStatus {
+        state: UpdateState::Updating.into(),
+        ..UpdateStatus::default()
+    });
+    let running = progress(updating, vec![task("a", 1, 5, TaskState::Running)]);
+    assert!(!running.view().converged);
+}
+
+#[test]
+fn an_error_takes_the_place_of_the_bar() {
+    let mut failed = task("a", 1, 5, TaskState::Failed);
+    failed.status.as_mut().unwrap().err = "No such image: nope:1".to_owned();
+    failed.desired_state = TaskState::Shutdown.into();
+    let progress = progress(
+        service(5, Some(1)),
+        vec![failed, task("bb", 1, 5, TaskState::New)],
+    );
+    assert_eq!(texts(&progress.view())[1], "1/1: No such image: nope:1");
+}
+
+#[test]
+fn an_older_state_of_the_service_is_not_taken_for_the_new_one() {
+    let mut progress = Progress::new(&service(5, Some(1)));
+    progress.take(event(
+        WatchAction::Snapshot,
+        object::Object::Service(service(4, Some(0))),
+    ));
+    assert!(!progress.view().converged);
+}
+
+#[test]
+fn a_global_service_may_have_no_task() {
+    let mut global = progress(service(5, None), vec![]);
+    assert_eq!(
+        texts(&global.view()),
+        ["overall progress: no node takes a task of it now"]
+    );
+    let mut one = task("a", 0, 5, TaskState::Running);
+    one.node_id = "node1234567890abcdef".to_owned();
+    global.take(event(WatchAction::Create, object::Object::Task(one)));
+    let view = global.view();
+    assert!(texts(&view)[1].starts_with("node12345678: running"));
+    assert!(view.converged);
+}
+
+#[test]
+fn many_replicas_have_one_line() {
+    let progress = progress(service(5, Some(21)), vec![]);
+    assert_eq!(
+        texts(&progress.view()),
+        ["overall progress: 0 out of 21 tasks"]
+    );
+}
+
+#[test]
+fn a_paused_update_and_a_removed_service_end_the_wait() {
+    let mut paused = service(5, Some(1));
+    paused.update_status = Some(UpdateStatus {
+        state: UpdateState::Paused.into(),
+        message: "task t failed".to_owned(),
+        ..UpdateStatus::default()
+    });
+    let mut failed = task("t", 1, 5, TaskState::Failed);
+    failed.status.as_mut().unwrap().err = "no such image".to_owned();
+    let paused = progress(paused, vec![failed]);
+    assert_eq!(
+        paused.end(),
+        Err("service update paused: task t failed: no such image".to_owned())
+    );
+    let mut removed = progress(service(5, Some(1)), vec![]);
+    removed.take(event(
+        WatchAction::Remove,
+        object::Object::Service(service(5, Some(1))),
+    ));
+    assert!(removed.end().is_err());
+}

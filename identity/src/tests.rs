@@ -1,0 +1,3 @@
+//! Tests that span the files of this module.
+
+mod tls;

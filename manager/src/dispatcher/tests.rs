@@ -1,0 +1,5 @@
+//! Tests that span the files of this module.
+
+mod assignments;
+mod relay;
+mod session;

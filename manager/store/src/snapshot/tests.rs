@@ -1,0 +1,161 @@
+//! Tests of `snapshot.rs`.
+
+use swarm_proto::KINDS;
+use swarm_proto::v1::{
+    Annotations, ClusterContainer, Config, FileSpec, Object, ObjectKind, Secret, StackRevision,
+    StagedPart,
+};
+
+use super::*;
+use crate::Consensus as _;
+use crate::testing::{LocalConsensus, cluster, create, network, node, service, task};
+use crate::unversioned::tests::cluster_of_level;
+
+/// Offset of the format: after the record's length, the header's tag and length, and the field's tag.
+const FORMAT_AT: usize = 4;
+
+#[test]
+fn a_manager_of_the_first_release_gets_format_two_and_formats_one_and_two_are_read() {
+    let state = cluster_of_level(0);
+    let mut bytes = state.encode();
+    assert_eq!(bytes[FORMAT_AT], 2);
+    // As that release encodes the cursor 10.0.0.4 of network "n": a packed, little-endian fixed32.
+    let cursors = b"\x0b\x1a\x09\x0a\x01n\x12\x04\x04\x00\x00\x0a";
+    assert!(bytes.windows(cursors.len()).any(|part| part == cursors));
+    assert_eq!(State::decode(&bytes).unwrap(), state);
+    bytes[FORMAT_AT] = 1;
+    assert_eq!(State::decode(&bytes).unwrap(), state);
+    assert_eq!(cluster_of_level(LEVEL).encode()[FORMAT_AT], 3);
+}
+
+#[test]
+fn a_state_that_only_newer_builds_know_is_refused() {
+    let newer = State {
+        level: LEVEL + 1,
+        ..State::default()
+    };
+    let error = State::decode(&newer.encode()).unwrap_err();
+    assert!(matches!(error, DecodeError::Beyond { needed } if needed == LEVEL + 1));
+    assert!(error.to_string().contains("upgrade this manager"));
+}
+
+#[test]
+fn an_object_that_is_there_twice_is_damage() {
+    let empty = State::default().encode();
+    let (_, end) = split_record(&empty).expect("a header");
+    let header = &empty[..empty.len() - end.len()];
+    let network = network("n", "net", "10.0.0.0/24");
+    for object in [
+        Object::from(cluster("c")),
+        node("w1", "10.0.0.1").into(),
+        network.into(),
+        service("s", "web", &[]).into(),
+        task("t", "s", &[]).into(),
+    ] {
+        let record = SnapshotRecord {
+            record: Some(snapshot_record::Record::Object(object)),
+            spec: SnapshotSpec::Own.into(),
+        };
+        let mut bytes = header.to_vec();
+        for _ in 0..2 {
+            let more = record.encode_length_delimited(&mut bytes);
+            more.expect("grows");
+        }
+        let error = State::decode(&bytes).expect_err("damaged").to_string();
+        assert!(error.starts_with("the snapshot is damaged: "), "{error}");
+        assert!(!error.contains("cut off"), "{error}");
+    }
+}
+
+#[test]
+fn objects_of_every_kind_are_read_back() {
+    let file = |name: &str| {
+        Some(FileSpec {
+            annotations: Some(Annotations {
+                name: name.to_owned(),
+                ..Annotations::default()
+            }),
+            ..FileSpec::default()
+        })
+    };
+    // Two kinds may have the same name.
+    let objects = [
+        Object::from(cluster("c")),
+        node("n", "192.0.2.1").into(),
+        network("net", "same", "10.0.0.0/24").into(),
+        Secret {
+            id: "se".into(),
+            spec: file("same"),
+            ..Secret::default()
+        }
+        .into(),
+        Config {
+            id: "co".into(),
+            spec: file("same"),
+            ..Config::default()
+        }
+        .into(),
+        service("s", "same", &[]).into(),
+        task("t", "s", &[]).into(),
+        ClusterContainer {
+            id: "cc".into(),
+            name: "same".into(),
+            node_id: "n".into(),
+            ..ClusterContainer::default()
+        }
+        .into(),
+        StackRevision {
+            id: "sr".into(),
+            stack: "shop".into(),
+            number: 1,
+            ..StackRevision::default()
+        }
+        .into(),
+        StagedPart {
+            id: "sp".into(),
+            actions: vec![create(network("later", "later", ""))],
+            ..StagedPart::default()
+        }
+        .into(),
+    ];
+    let kinds: Vec<_> = objects.iter().map(Object::kind).collect();
+    assert_eq!(kinds, KINDS, "one of each");
+    let cluster = LocalConsensus::new();
+    cluster.write(objects.map(create)).expect("they are new");
+    let state = cluster.store().state();
+    let read = State::decode(&state.encode()).expect("whole");
+    assert_eq!(read.encode(), state.encode());
+    assert_eq!(
+        read.resolve(ObjectKind::Config, "same").as_deref(),
+        Ok("co")
+    );
+}
+
+#[test]
+fn two_objects_of_one_name_are_damage() {
+    let mut state = State::default();
+    for id in ["s1", "s2"] {
+        let restored = AnyObject::Service(Arc::new(service(id, "web", &[]))).restore(&mut state);
+        restored.expect("another ID");
+    }
+    let error = State::decode(&state.encode()).expect_err("damaged");
+    let sentence = "the snapshot is damaged: two objects have one name";
+    assert_eq!(error.to_string(), sentence);
+}
+
+#[test]
+fn a_spec_of_a_service_that_is_not_there_is_damage() {
+    let task = SnapshotRecord {
+        record: Some(snapshot_record::Record::Object(task("t", "s", &[]).into())),
+        spec: SnapshotSpec::Services.into(),
+    };
+    let empty = State::default().encode();
+    let (_, end) = split_record(&empty).expect("a header");
+    let mut bytes = empty[..empty.len() - end.len()].to_vec();
+    task.encode_length_delimited(&mut bytes).expect("grows");
+    let error = State::decode(&bytes).expect_err("damaged").to_string();
+    assert_eq!(
+        error,
+        "the snapshot is damaged: a task has the spec of no service"
+    );
+}

@@ -1,0 +1,4 @@
+//! Tests that span the files of this module.
+
+mod apply;
+mod invariants;
