@@ -1,7 +1,7 @@
-//! What people do by the page: the same requests as those of the command, with the same checks.
+//! Changes made from the dashboard. They use the same requests and checks as the CLI.
 
 use swarm_docker::Services;
-use swarm_docker::answer::Refusal;
+use swarm_docker::response::ApiError;
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
@@ -11,7 +11,7 @@ use swarm_proto::v1::{
     RollbackServiceRequest, ServiceMode, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest,
 };
 
-/// The managers' API.
+/// Returns a client of the managers' Control API.
 pub fn control(services: &Services) -> ControlClient<Services> {
     ControlClient::new(services.clone()).max_decoding_message_size(MESSAGE_MAX)
 }
@@ -19,8 +19,8 @@ pub fn control(services: &Services) -> ControlClient<Services> {
 async fn change(
     services: &Services,
     id: &str,
-    change: impl FnOnce(&mut ServiceSpec) -> Result<(), Refusal>,
-) -> Result<(), Refusal> {
+    change: impl FnOnce(&mut ServiceSpec) -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
     let mut control = control(services);
     let request = GetServiceRequest {
         r#ref: id.to_owned(),
@@ -38,12 +38,12 @@ async fn change(
     Ok(())
 }
 
-/// So many replicas from now on.
-pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), Refusal> {
+/// Sets a fixed number of replicas, which turns autoscaling off.
+pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), ApiError> {
     change(services, id, |spec| {
         let mode = spec.mode.and_then(|mode| mode.mode);
         if !matches!(mode, None | Some(Mode::Replicated(_))) {
-            return Err(Refusal::bad("scale can only be used with replicated mode"));
+            return Err(ApiError::bad_request("scale can only be used with replicated mode"));
         }
         spec.mode = Some(ServiceMode {
             mode: Some(Mode::Replicated(ReplicatedMode {
@@ -56,10 +56,10 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), R
     .await
 }
 
-/// Another image, with the digest that its registry has now.
-pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Refusal> {
+/// Sets a service's image, pinned to the registry's current digest.
+pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), ApiError> {
     if image.is_empty() {
-        return Err(Refusal::bad("name an image"));
+        return Err(ApiError::bad_request("an image name is required"));
     }
     let request = ResolveImageRequest {
         image: image.to_owned(),
@@ -69,7 +69,7 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Re
     let resolved = match local.resolve_image(request).await {
         Ok(resolved) => resolved.into_inner(),
         Err(status) if status.code() == tonic::Code::NotFound => return Err(status.into()),
-        // As with the command: each node asks for itself.
+        // As in the CLI, leave the image unpinned: each node resolves the tag itself.
         Err(_) => Default::default(),
     };
     change(services, id, |spec| {
@@ -87,8 +87,8 @@ pub async fn update(services: &Services, id: &str, image: &str) -> Result<(), Re
     .await
 }
 
-/// New tasks for the same spec.
-pub async fn restart(services: &Services, id: &str) -> Result<(), Refusal> {
+/// Replaces a service's tasks without changing their configuration.
+pub async fn restart(services: &Services, id: &str) -> Result<(), ApiError> {
     change(services, id, |spec| {
         spec.task.get_or_insert_default().force_update += 1;
         Ok(())
@@ -96,8 +96,8 @@ pub async fn restart(services: &Services, id: &str) -> Result<(), Refusal> {
     .await
 }
 
-/// The version before.
-pub async fn roll_back(services: &Services, id: &str) -> Result<(), Refusal> {
+/// Rolls a service back to its previous version.
+pub async fn roll_back(services: &Services, id: &str) -> Result<(), ApiError> {
     let request = RollbackServiceRequest {
         r#ref: id.to_owned(),
         ..RollbackServiceRequest::default()
@@ -107,12 +107,12 @@ pub async fn roll_back(services: &Services, id: &str) -> Result<(), Refusal> {
 }
 
 /// Sets a node to "active", "pause" or "drain". A drain is rolling, like `swarm node drain`.
-pub async fn set_availability(services: &Services, id: &str, wish: &str) -> Result<(), Refusal> {
-    let wish = match wish {
+pub async fn set_availability(services: &Services, id: &str, availability: &str) -> Result<(), ApiError> {
+    let availability = match availability {
         "active" => NodeAvailability::Active,
         "pause" => NodeAvailability::Pause,
         "drain" => NodeAvailability::Drain,
-        _ => return Err(Refusal::bad("availability is active, pause or drain")),
+        _ => return Err(ApiError::bad_request("availability must be active, pause or drain")),
     };
     let mut control = control(services);
     let request = GetNodeRequest {
@@ -121,8 +121,8 @@ pub async fn set_availability(services: &Services, id: &str, wish: &str) -> Resu
     let node = control.get_node(request).await?.into_inner();
     let version = node.version();
     let mut spec = node.spec.unwrap_or_default();
-    spec.set_availability(wish);
-    spec.rolling_drain = wish == NodeAvailability::Drain;
+    spec.set_availability(availability);
+    spec.rolling_drain = availability == NodeAvailability::Drain;
     let request = UpdateNodeRequest {
         node_id: node.id,
         version,

@@ -1,11 +1,12 @@
-//! A web page of the cluster, on a port of its own. Off until somebody asks for it.
+//! The cluster's web dashboard, served on its own port. Off until `swarm dashboard` enables it.
 //!
-//! Nothing is decided here: the page shows what [`swarm_insight`] says, and asks the managers for changes as the command
-//! does. Starts a loop that accepts browsers while it is open, and one that looks at the cluster while a page is.
+//! Makes no decisions: it shows the results of [`swarm_insight`] and sends changes to the managers
+//! as the CLI does. Runs an accept loop while enabled, and a loop that watches the cluster while a
+//! browser is connected.
 
 mod actions;
-mod calls;
-mod door;
+mod connections;
+mod auth;
 mod live;
 mod model;
 mod routes;
@@ -27,52 +28,55 @@ use serde_json::Value;
 use swarm_docker::Services;
 use swarm_docker::nodes::Nodes;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket};
-use swarm_insight::Place;
+use swarm_insight::ClusterAccess;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::calls::Calls;
-use crate::door::Door;
+use crate::connections::ConnectionCounts;
+use crate::auth::Auth;
 use crate::live::Live;
 use crate::terminal::Terminals;
 
-/// Logged-in connections at once.
+/// Maximum number of logged-in connections.
 const CONNECTIONS_MAX: usize = 1024;
-/// Connections of one session.
+/// Maximum number of connections per session.
 const SESSION_CONNECTIONS_MAX: usize = 128;
-/// For the headers of a request, and for a connection to log in.
-const WITHIN: Duration = Duration::from_secs(10);
-/// Bytes of a request's headers. Browsers also send the cookies of other ports of the host.
+/// Timeout for reading request headers and for logging in. Also the HTTP/2 keep-alive interval and
+/// timeout.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a request's headers in bytes. Browsers also send the cookies of other ports of
+/// the host.
 const HEADERS_MAX: usize = 64 << 10;
 
-/// What the page stands on.
-pub struct Parts {
-    /// The manager, and how it reaches the nodes.
-    pub place: Arc<dyn Place>,
-    /// The node's own services and the managers', for callers in this process.
+/// The dashboard's dependencies and settings.
+pub struct DashboardConfig {
+    /// Access to the local manager and to the nodes.
+    pub access: Arc<dyn ClusterAccess>,
+    /// In-process access to the gRPC services of the node and the managers.
     pub services: Services,
-    /// The API of each node.
+    /// Connections to each node's API.
     pub nodes: Arc<dyn Nodes>,
-    /// Where this node keeps its certificate, and that the page is open.
+    /// Directory for the self-signed certificate and the saved listen address.
     pub data_dir: PathBuf,
-    /// Certificate and key of the user's, in PEM.
+    /// Paths of a user-supplied certificate and key, in PEM.
     pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
-/// The page of one node.
+/// The dashboard of one node.
 pub struct Dashboard {
-    parts: Parts,
-    door: Mutex<Door>,
+    config: DashboardConfig,
+    auth: Mutex<Auth>,
     sessions: Quota,
     live: Arc<Live>,
-    calls: Calls,
-    /// The last hour, as all pages show it.
+    connections: ConnectionCounts,
+    /// Cached events of the last hour, shared by all browsers.
     events: tokio::sync::Mutex<Option<(Instant, Value)>>,
     terminals: Terminals,
     open: tokio::sync::Mutex<Option<Open>>,
 }
 
-/// One browser connection: in the listener's pool until a request shows a session, then in that session's quota.
+/// One browser connection. It counts against the listener's pool until a request presents a
+/// session, then against that session's quota.
 struct Admission {
     ticket: Ticket,
     session: OnceLock<QuotaPermit>,
@@ -84,95 +88,96 @@ struct Open {
     _serving: AbortOnDropHandle<()>,
 }
 
-/// How somebody gets in.
+/// A login link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Logs in once.
+    /// URL that logs in once.
     pub url: String,
-    /// SHA-256 of the certificate, as browsers show it.
+    /// SHA-256 fingerprint of the certificate, formatted as browsers show it.
     pub fingerprint: String,
 }
 
 impl Dashboard {
-    /// Nobody gets it before [`Dashboard::open`].
+    /// Creates a dashboard that does not listen until [`Dashboard::open`] is called.
     #[must_use]
-    pub fn new(parts: Parts) -> Arc<Self> {
+    pub fn new(config: DashboardConfig) -> Arc<Self> {
         Arc::new(Self {
-            live: Live::new(Arc::clone(&parts.place)),
-            parts,
-            door: Mutex::default(),
+            live: Live::new(Arc::clone(&config.access)),
+            config,
+            auth: Mutex::default(),
             sessions: Quota::new(SESSION_CONNECTIONS_MAX, CONNECTIONS_MAX),
-            calls: Calls::default(),
+            connections: ConnectionCounts::default(),
             events: tokio::sync::Mutex::default(),
             terminals: Terminals::default(),
             open: tokio::sync::Mutex::default(),
         })
     }
 
-    /// Where it was open when the last process ended, it is open again.
+    /// Listens again at the saved address if the dashboard was enabled before the restart.
     pub async fn resume(self: &Arc<Self>) {
-        let Ok(addr) = std::fs::read_to_string(self.note()) else {
+        let Ok(addr) = std::fs::read_to_string(self.address_file()) else {
             return;
         };
         let opened = match addr.trim().parse() {
             Ok(addr) => self.serve_at(addr).await.map(drop),
-            Err(error) => Err(format!("{}: {error}", self.note().display())),
+            Err(error) => Err(format!("{}: {error}", self.address_file().display())),
         };
         if let Err(reason) = opened {
-            tracing::warn!(reason, "the web page of the cluster is not served");
+            tracing::warn!(reason, "cannot resume serving the dashboard");
         }
     }
 
-    /// Serves it at `listen` from now on, also after a restart, and lets one person in. `host` is how people reach this node.
+    /// Serves the dashboard at `listen`, also after restarts, and returns a login link. `host` is
+    /// the name or address at which users reach this node.
     ///
     /// # Errors
-    /// A sentence: the port is taken, or the certificate is no good.
+    /// Fails if the port is in use, the certificate is invalid or the address cannot be saved.
     pub async fn open(self: &Arc<Self>, listen: SocketAddr, host: &str) -> Result<Link, String> {
         let (addr, fingerprint) = self.serve_at(listen).await?;
-        let note = self.note();
-        std::fs::write(&note, format!("{addr}\n"))
-            .map_err(|error| format!("{}: {error}", note.display()))?;
+        let address_file = self.address_file();
+        std::fs::write(&address_file, format!("{addr}\n"))
+            .map_err(|error| format!("{}: {error}", address_file.display()))?;
         let host = match host.contains(':') {
             true => format!("[{host}]"),
             false => host.to_owned(),
         };
-        let secret = self.door.lock().link(Instant::now());
+        let secret = self.auth.lock().create_link(Instant::now());
         Ok(Link {
             url: format!("https://{host}:{}/login?key={secret}", addr.port()),
             fingerprint,
         })
     }
 
-    /// Where it is served now.
+    /// Returns the current listen address, if the dashboard is enabled.
     pub async fn address(&self) -> Option<SocketAddr> {
         self.open.lock().await.as_ref().map(|open| open.addr)
     }
 
-    /// Nobody gets it any more, and whoever was in is out.
+    /// Stops serving and revokes all links and sessions.
     ///
     /// # Errors
-    /// It would be open again after a restart; a sentence.
+    /// Fails if the saved address cannot be removed; the dashboard would resume after a restart.
     pub async fn close(&self) -> Result<(), String> {
         self.open.lock().await.take();
-        self.door.lock().shut();
-        match std::fs::remove_file(self.note()) {
+        self.auth.lock().revoke_all();
+        match std::fs::remove_file(self.address_file()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(format!("{}: {error}", self.note().display()))
+                Err(format!("{}: {error}", self.address_file().display()))
             }
             _ => Ok(()),
         }
     }
 
-    fn note(&self) -> PathBuf {
-        self.parts.data_dir.join("dashboard")
+    fn address_file(&self) -> PathBuf {
+        self.config.data_dir.join("dashboard")
     }
 
     async fn serve_at(self: &Arc<Self>, addr: SocketAddr) -> Result<(SocketAddr, String), String> {
         let mut open = self.open.lock().await;
-        let own = self.parts.data_dir.join("dashboard.pem");
-        let given = self.parts.certificate.as_ref();
+        let self_signed = self.config.data_dir.join("dashboard.pem");
+        let given = self.config.certificate.as_ref();
         let given = given.map(|(certificate, key)| (certificate.as_path(), key.as_path()));
-        let (config, fingerprint) = tls::config(&own, given)?;
+        let (config, fingerprint) = tls::config(&self_signed, given)?;
         if let Some(open) = &*open
             && open.addr == addr
             && open.fingerprint == fingerprint
@@ -180,7 +185,7 @@ impl Dashboard {
             return Ok((addr, fingerprint));
         }
         if (open.as_ref()).is_some_and(|open| open.addr.port() == addr.port()) {
-            // The port cannot be had twice.
+            // Release the port before binding it again.
             open.take();
         }
         let listener = TcpListener::bind(addr).await;
@@ -197,29 +202,29 @@ impl Dashboard {
 
     async fn accept(self: Arc<Self>, listener: TcpListener, config: Arc<ServerConfig>) {
         let pool = Pool::default();
-        // They end with the listener.
+        // Dropping the set closes all connections along with the listener.
         let mut served = tokio::task::JoinSet::new();
         loop {
             let (stream, _, ticket) = tokio::select! {
                 accepted = pool.accept(|| listener.accept()) => accepted,
                 Some(_) = served.join_next() => continue,
             };
-            served.spawn(Arc::clone(&self).connected(stream, ticket, Arc::clone(&config)));
+            served.spawn(Arc::clone(&self).serve_client(stream, ticket, Arc::clone(&config)));
         }
     }
 
-    async fn connected(
+    async fn serve_client(
         self: Arc<Self>,
         stream: TcpStream,
         ticket: Ticket,
         config: Arc<ServerConfig>,
     ) {
-        // What is typed into a terminal waits for nothing else.
+        // Send terminal keystrokes without delay.
         let _ = stream.set_nodelay(true);
         let stream = match ticket.handshake(stream, config, HANDSHAKE_TIMEOUT).await {
             Ok(stream) => stream,
-            // Browsers try, and ask the user about the certificate.
-            Err(error) => return tracing::debug!(%error, "a browser does not go on"),
+            // Browsers abort the first handshake to prompt the user about the certificate.
+            Err(error) => return tracing::debug!(%error, "dashboard TLS handshake failed"),
         };
         let admission = Arc::new(Admission {
             ticket,
@@ -227,34 +232,34 @@ impl Dashboard {
         });
         let shared = Arc::clone(&admission);
         let service = service_fn(move |request| {
-            let (page, admission) = (Arc::clone(&self), Arc::clone(&shared));
+            let (dashboard, admission) = (Arc::clone(&self), Arc::clone(&shared));
             admission.ticket.count_request();
-            async move { Ok::<_, std::convert::Infallible>(page.answer(request, &admission).await) }
+            async move { Ok::<_, std::convert::Infallible>(dashboard.respond(request, &admission).await) }
         });
         let mut server = auto::Builder::new(TokioExecutor::new());
         server
             .http1()
             .timer(TokioTimer::new())
             .max_buf_size(HEADERS_MAX)
-            .header_read_timeout(WITHIN);
+            .header_read_timeout(TIMEOUT);
         server
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(WITHIN)
-            .keep_alive_timeout(WITHIN);
+            .keep_alive_interval(TIMEOUT)
+            .keep_alive_timeout(TIMEOUT);
         let serving = server.serve_connection(TokioIo::new(stream), service);
-        // Strangers take no place for long.
-        let stranger = async {
-            tokio::time::sleep(WITHIN).await;
+        // Close connections that do not log in promptly.
+        let login_deadline = async {
+            tokio::time::sleep(TIMEOUT).await;
             if admission.session.get().is_some() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             served = serving => if let Err(error) = served {
-                tracing::debug!(%error, "a browser has gone");
+                tracing::debug!(%error, "dashboard connection closed");
             },
-            () = stranger => {}
+            () = login_deadline => {}
             () = admission.ticket.evicted() => {}
         }
     }

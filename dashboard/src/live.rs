@@ -1,4 +1,5 @@
-//! What all open pages are told: one loop looks at the cluster, however many they are, and ends when the last is closed.
+//! Live updates for browsers. One loop watches the cluster for all of them, and stops when the last
+//! browser disconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use swarm_insight::report::{Facts, Hosts};
-use swarm_insight::{Place, ask_hosts};
+use swarm_insight::{ClusterAccess, query_hosts};
 use swarm_manager::clock::system_clock;
 use swarm_store::WatchError;
 use tokio::sync::broadcast;
@@ -14,131 +15,133 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::model::{Model, difference, model, whole};
 
-/// Changes that come within this time are shown together. Longer: the page lags. Shorter: a flood of changes costs more.
-const TOGETHER: Duration = Duration::from_millis(200);
-/// Part of the time in which the loop may compute: a large cluster is looked at less often.
-const REST: u32 = 9;
-/// Without changes: times pass, and nobody tells when a leader is lost.
-const ANYWAY: Duration = Duration::from_secs(5);
-/// Messages that a slow page may have waiting; then it starts anew.
-const WAITING: usize = 64;
+/// Changes within this window are sent together. A longer window adds lag; a shorter one costs more
+/// CPU during bursts.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+/// Ratio of idle time to compute time, so that a large cluster is refreshed less often.
+const IDLE_RATIO: u32 = 9;
+/// Refresh interval without changes: time passes, and losing the leader produces no event.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of messages queued for a slow browser before it must resubscribe.
+const QUEUE_MAX: usize = 64;
 
-/// The cluster as pages see it.
+/// The live view of the cluster that browsers subscribe to.
 pub struct Live {
-    place: Arc<dyn Place>,
+    access: Arc<dyn ClusterAccess>,
     running: Mutex<Option<Running>>,
-    /// What the nodes have said last.
+    /// The latest facts reported by the nodes.
     hosts: Mutex<Hosts>,
 }
 
 struct Running {
     model: Arc<Mutex<Model>>,
-    news: broadcast::Sender<Bytes>,
+    updates: broadcast::Sender<Bytes>,
     _follow: AbortOnDropHandle<()>,
 }
 
-/// As a browser's EventSource reads it.
+/// Formats a message as a server-sent event.
 fn event(message: &str) -> Bytes {
     format!("data: {message}\n\n").into()
 }
 
 impl Live {
-    /// Of the manager at this place.
-    pub fn new(place: Arc<dyn Place>) -> Arc<Self> {
+    /// Creates a view of the manager behind `access`.
+    pub fn new(access: Arc<dyn ClusterAccess>) -> Arc<Self> {
         Arc::new(Self {
-            place,
+            access,
             hosts: Mutex::default(),
             running: Mutex::default(),
         })
     }
 
-    /// Everything, and what changes from then on.
+    /// Returns the full model and a receiver for later changes.
     pub async fn subscribe(self: &Arc<Self>) -> (Bytes, broadcast::Receiver<Bytes>) {
-        // Before the lock: only who comes first needs it.
-        let first = self.look().await.unwrap_or_default();
+        // Computed before taking the lock; only the first subscriber uses it.
+        let first = self.build_model().await.unwrap_or_default();
         let mut running = self.running.lock();
         let running = running.get_or_insert_with(|| {
             let model = Arc::new(Mutex::new(first));
-            let news = broadcast::channel(WAITING).0;
-            let follow = Arc::clone(self).follow(Arc::clone(&model), news.clone());
+            let updates = broadcast::channel(QUEUE_MAX).0;
+            let follow = Arc::clone(self).follow(Arc::clone(&model), updates.clone());
             Running {
                 model,
-                news,
+                updates,
                 _follow: AbortOnDropHandle::new(tokio::spawn(follow)),
             }
         });
-        // Under the lock: nothing is missed, and nothing comes twice.
+        // Holding the lock ensures that no change is missed or sent twice.
         let model = running.model.lock();
-        (event(&whole(&model)), running.news.subscribe())
+        (event(&whole(&model)), running.updates.subscribe())
     }
 
-    async fn look(&self) -> Option<Model> {
-        let ground = self.place.ground().await.ok()?;
-        let leadership = ground.consensus.leadership().borrow().clone();
+    async fn build_model(&self) -> Option<Model> {
+        let context = self.access.context().await.ok()?;
+        let leadership = context.consensus.leadership().borrow().clone();
         let outdated = match leadership.leader {
             Some(_) => String::new(),
             None => {
-                "the managers have no leader: nothing can be changed, and what is shown may be old"
+                "the managers have no leader: changes are not possible, and this view may be stale"
                     .to_owned()
             }
         };
         let facts = Facts {
-            members: ground.consensus.members(),
+            members: context.consensus.members(),
             leader: leadership.leader.map(|leader| leader.node_id),
             outdated,
             hosts: self.hosts.lock().clone(),
         };
-        let state = ground.consensus.store().state();
-        let looked = tokio::task::spawn_blocking(move || model(&state, system_clock()(), &facts));
-        looked.await.ok()
+        let state = context.consensus.store().state();
+        let built = tokio::task::spawn_blocking(move || model(&state, system_clock()(), &facts));
+        built.await.ok()
     }
 
-    /// Asks the nodes again and again, aside: a silent one must not hold up the page.
-    async fn ask(self: Arc<Self>) {
+    /// Polls the nodes in a separate loop, so that an unreachable node cannot delay updates.
+    async fn poll_hosts(self: Arc<Self>) {
         self.hosts.lock().clear();
-        while let Ok(ground) = self.place.ground().await {
-            let mut hosts = ask_hosts(
-                &*self.place,
-                &ground.consensus.store().state(),
+        while let Ok(context) = self.access.context().await {
+            let mut hosts = query_hosts(
+                &*self.access,
+                &context.consensus.store().state(),
                 &system_clock(),
             )
             .await;
-            drop(ground);
-            hosts.retain(|_, answer| answer.is_ok());
+            drop(context);
+            hosts.retain(|_, response| response.is_ok());
             *self.hosts.lock() = hosts;
-            tokio::time::sleep(ANYWAY).await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
         }
     }
 
-    async fn follow(self: Arc<Self>, known: Arc<Mutex<Model>>, news: broadcast::Sender<Bytes>) {
-        let _asking = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).ask()));
+    async fn follow(self: Arc<Self>, known: Arc<Mutex<Model>>, updates: broadcast::Sender<Bytes>) {
+        let _polling = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self).poll_hosts()));
         loop {
-            if self.ends(&news) {
+            if self.stop_if_unused(&updates) {
                 return;
             }
-            let Ok(ground) = self.place.ground().await else {
-                // This node is no manager any more. The pages' streams end, and whoever comes back is told why.
+            let Ok(context) = self.access.context().await else {
+                // This node is no longer a manager. The streams end, and browsers get the reason
+                // when they reconnect.
                 if let Some(Running { _follow, .. }) = self.running.lock().take() {
                     drop(_follow.detach());
                 }
                 return;
             };
-            let (_, mut watch) = ground.consensus.store().watch();
+            let (_, mut watch) = context.consensus.store().watch();
             loop {
                 let begun = tokio::time::Instant::now();
-                if let Some(now) = self.look().await {
+                if let Some(now) = self.build_model().await {
                     let mut known = known.lock();
                     if let Some(changes) = difference(&known, &now) {
                         *known = now;
-                        // Nobody may be there.
-                        let _ = news.send(event(&changes));
+                        // Fails only if there are no subscribers.
+                        let _ = updates.send(event(&changes));
                     }
                 }
-                if self.ends(&news) {
+                if self.stop_if_unused(&updates) {
                     return;
                 }
-                tokio::time::sleep(TOGETHER.max(begun.elapsed() * REST)).await;
-                match tokio::time::timeout(ANYWAY, watch.next()).await {
+                tokio::time::sleep(BATCH_DELAY.max(begun.elapsed() * IDLE_RATIO)).await;
+                match tokio::time::timeout(REFRESH_INTERVAL, watch.next()).await {
                     Ok(Err(WatchError::Lagged { .. } | WatchError::Closed)) => break,
                     Ok(Ok(first)) => drop(watch.drain(first, usize::MAX)),
                     Err(_) => {}
@@ -147,13 +150,14 @@ impl Live {
         }
     }
 
-    /// Nobody looks any more: the next one starts anew.
-    fn ends(&self, news: &broadcast::Sender<Bytes>) -> bool {
+    /// Unregisters the loop and returns true if no subscribers remain. The next subscriber starts a
+    /// new loop.
+    fn stop_if_unused(&self, updates: &broadcast::Sender<Bytes>) -> bool {
         let mut running = self.running.lock();
-        if news.receiver_count() > 0 {
+        if updates.receiver_count() > 0 {
             return false;
         }
-        // The handle would end this task where it is.
+        // Detach, because dropping the handle would abort the current task.
         if let Some(Running { _follow, .. }) = running.take() {
             drop(_follow.detach());
         }

@@ -1,11 +1,11 @@
-//! What the page shows of the cluster, as small objects of JSON that change one by one. Pure.
+//! The dashboard's view of the cluster, as small JSON objects that are updated individually. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use swarm_insight::report::{Facts, report};
-use swarm_insight::why::{View, standing};
+use swarm_insight::why::{View, service_health};
 use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
 use swarm_proto::task_state;
 use swarm_proto::v1::service_mode::Mode;
@@ -14,10 +14,10 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-/// By section and ID, each as text: what is equal need not be sent again.
+/// Serialised objects by section and ID. Comparing the text shows which ones must be resent.
 pub type Model = BTreeMap<(&'static str, String), String>;
 
-/// Everything. `facts` is what is known beside the state.
+/// Builds the full model. `facts` holds information from outside the replicated state.
 #[must_use]
 pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
     let view = View::new(state, now);
@@ -48,8 +48,8 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
         );
     }
     for service in state.services() {
-        let standing = standing(&view, service);
-        let trouble = standing.worst();
+        let health = service_health(&view, service);
+        let trouble = health.worst();
         let reason = service.reason.as_ref().map(|reason| reason.message.clone());
         put(
             "services",
@@ -60,10 +60,10 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
                 "previousImage": service.history.last().map(|kept| image(kept.spec.as_ref())),
                 "range": range(service),
                 "mode": mode(service),
-                "wanted": standing.wanted,
-                "running": standing.running,
-                "trouble": reason.or(trouble.map(|place| format!("{}: {}", place.name, place.now.brief))),
-                "waits": trouble.is_some_and(|place| place.now.passes()),
+                "wanted": health.wanted,
+                "running": health.running,
+                "trouble": reason.or(trouble.map(|replica| format!("{}: {}", replica.name, replica.state.brief))),
+                "waits": trouble.is_some_and(|replica| replica.state.is_transient()),
                 "updating": service.update_status.as_ref().is_some_and(|status| {
                     matches!(status.state(), UpdateState::Updating | UpdateState::RollbackStarted)
                 }),
@@ -73,22 +73,22 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
                 "networks": networks(service),
             }),
         );
-        for place in &standing.places {
-            // The newest that is to be; or, where none is, the last one.
-            let current = place.tasks.iter().rev().find(|task| is_wanted(task));
-            if let Some(task) = current.or(place.tasks.last()) {
+        for replica in &health.replicas {
+            // Show the newest task that should run, or else the last task.
+            let current = replica.tasks.iter().rev().find(|task| is_wanted(task));
+            if let Some(task) = current.or(replica.tasks.last()) {
                 put(
                     "tasks",
                     &task.id,
                     json!({
-                        "name": place.name,
+                        "name": replica.name,
                         "service": task.service_id,
                         "node": task.node_id,
                         "state": task_state::name(task.state()),
-                        "well": place.now.well,
-                        "runs": place.now.runs,
-                        "waits": place.now.passes(),
-                        "text": place.now.brief,
+                        "well": replica.state.healthy,
+                        "runs": replica.state.runs,
+                        "waits": replica.state.is_transient(),
+                        "text": replica.state.brief,
                         "since": since(task),
                     }),
                 );
@@ -107,7 +107,7 @@ pub fn model(state: &State, now: Duration, facts: &Facts) -> Model {
             json!({"name": network.name(), "subnets": subnets}),
         );
     }
-    // The text about a service has times: the page takes its cause instead.
+    // Findings about services contain durations, so the dashboard shows the cause instead.
     let findings = report(&view, facts).findings.into_iter();
     let findings: Vec<Value> = findings
         .filter(|finding| finding.severity() != Severity::Note)
@@ -159,7 +159,7 @@ fn networks(service: &Service) -> Vec<&str> {
     networks.map(|network| network.target.as_str()).collect()
 }
 
-/// Seconds since 1970 since when it is in its state.
+/// Returns when the task entered its current state, in seconds since the Unix epoch.
 fn since(task: &Task) -> i64 {
     let status = task.status.as_ref();
     let entered = match task.state() {
@@ -169,13 +169,13 @@ fn since(task: &Task) -> i64 {
     entered.map_or(0, |at| at.seconds)
 }
 
-/// The whole as one message.
+/// Encodes the full model as one message.
 #[must_use]
 pub fn whole(model: &Model) -> String {
     message(model.iter().map(|(key, value)| (key, Some(value))), true)
 }
 
-/// What is different, if anything is.
+/// Encodes the changes between two models as a message. Returns `None` if they are equal.
 #[must_use]
 pub fn difference(before: &Model, after: &Model) -> Option<String> {
     let changed = after
@@ -189,7 +189,7 @@ pub fn difference(before: &Model, after: &Model) -> Option<String> {
     (!changes.is_empty()).then(|| message(changes.into_iter(), false))
 }
 
-/// `{"whole":true,"tasks":{"id":{…},"gone":null}}`
+/// Encodes a message such as `{"whole":true,"tasks":{"id":{…},"gone":null}}`.
 fn message<'a>(
     changes: impl Iterator<Item = (&'a (&'static str, String), Option<&'a String>)>,
     is_whole: bool,
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_has_changed_is_sent() {
+    fn only_changes_are_sent() {
         let before = of(&[
             ("nodes", "a", "1"),
             ("tasks", "t", "1"),

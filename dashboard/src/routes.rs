@@ -1,4 +1,4 @@
-//! What browsers ask for: the page itself, what it shows, and what people do with it.
+//! The dashboard's HTTP routes: static files, queries and actions.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -9,29 +9,30 @@ use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
-use swarm_docker::answer::{self, Answer, Refusal, Reply, ok};
-use swarm_docker::call::Query;
+use swarm_docker::response::{self, ApiResponse, ApiError, ApiResult, ok};
+use swarm_docker::request::Query;
 use swarm_proto::defaults::MESSAGE_MAX;
-use swarm_proto::v1::exec_request::Message as Sent;
+use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::insight_client::InsightClient;
 use swarm_proto::v1::{EventsRequest, ExecResize, ExplainRequest, ObjectKind};
 
-use crate::{Admission, Dashboard, actions, door, terminal};
+use crate::{Admission, Dashboard, actions, auth, terminal};
 
-/// Has the secret of the session. Not a cookie: browsers send those to every port of a host, and a service may listen there.
+/// Header that carries the session secret. Not a cookie: browsers send cookies to every port of a
+/// host, and a service may listen on one of them.
 const SESSION: HeaderName = HeaderName::from_static("x-swarm");
-/// Most that somebody types or pastes at once.
-const TYPED_MAX: usize = 1 << 20;
-/// Events of the past that are shown.
+/// Maximum bytes of terminal input per request.
+const INPUT_MAX: usize = 1 << 20;
+/// Maximum number of past events shown.
 const EVENTS_SHOWN: usize = 300;
-/// What costs something to find out is told to all pages for so long.
-pub(crate) const FRESH: Duration = Duration::from_secs(4);
+/// How long expensive results are cached for all browsers.
+pub(crate) const CACHE_TTL: Duration = Duration::from_secs(4);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Nothing from elsewhere is loaded or asked; the terminal writes its own styles.
+/// Content security policy: same-origin resources only. The terminal needs inline styles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// The files of the page: path, type, content.
+/// The static files as (path, content type, content).
 const FILES: [(&str, &str, &str); 6] = [
     (
         "/",
@@ -65,18 +66,18 @@ const FILES: [(&str, &str, &str); 6] = [
     ),
 ];
 
-fn done() -> Reply {
-    Ok(answer::empty(StatusCode::NO_CONTENT))
+fn done() -> ApiResult {
+    Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 impl Dashboard {
     /// Responds to one request. The first one with a valid session authenticates the connection.
-    pub(crate) async fn answer(&self, request: Request<Incoming>, admission: &Admission) -> Answer {
-        let mut answer = match self.handled(request, admission).await {
-            Ok(answer) => answer,
-            Err(refusal) => refusal.into(),
+    pub(crate) async fn respond(&self, request: Request<Incoming>, admission: &Admission) -> ApiResponse {
+        let mut response = match self.dispatch(request, admission).await {
+            Ok(response) => response,
+            Err(error) => error.into(),
         };
-        let headers = answer.headers_mut();
+        let headers = response.headers_mut();
         for (name, value) in [
             ("content-security-policy", POLICY),
             ("x-content-type-options", "nosniff"),
@@ -90,38 +91,38 @@ impl Dashboard {
         headers
             .entry(CACHE_CONTROL)
             .or_insert(HeaderValue::from_static("no-cache"));
-        answer
+        response
     }
 
-    async fn handled(&self, request: Request<Incoming>, admission: &Admission) -> Reply {
+    async fn dispatch(&self, request: Request<Incoming>, admission: &Admission) -> ApiResult {
         let path = request.uri().path().to_owned();
         let query = Query::parse(request.uri().query().unwrap_or_default());
         if path == "/login" {
             return self.log_in(query.get("key"));
         }
         if let Some((_, kind, text)) = FILES.iter().find(|(known, ..)| *known == path) {
-            let mut answer = answer::whole(StatusCode::OK, Bytes::from_static(text.as_bytes()));
-            answer
+            let mut response = response::full(StatusCode::OK, Bytes::from_static(text.as_bytes()));
+            response
                 .headers_mut()
                 .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-            return Ok(answer);
+            return Ok(response);
         }
         let header = request.headers().get(SESSION);
         let session = match header.and_then(|value| value.to_str().ok()) {
             Some(session) => session,
-            // A browser's EventSource sends no headers of ours.
+            // A browser's EventSource cannot send custom headers.
             None if path == "/api/live" => query.get("session"),
             None => "",
         };
-        if !self.door.lock().knows(session, Instant::now()) {
-            let message = "log in by the link that `swarm dashboard` prints on this node";
-            return Err(Refusal::new(StatusCode::UNAUTHORIZED, message));
+        if !self.auth.lock().is_valid_session(session, Instant::now()) {
+            let message = "log in with the link that `swarm dashboard` prints on this node";
+            return Err(ApiError::new(StatusCode::UNAUTHORIZED, message));
         }
         if admission.session.get().is_none() {
-            let permit = self.sessions.acquire(&door::name_of(session));
+            let permit = self.sessions.acquire(&auth::session_id(session));
             let permit = permit.map_err(|exceeded| {
                 let message = format!("too many connections: {exceeded}; close some tabs");
-                Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
+                ApiError::new(StatusCode::TOO_MANY_REQUESTS, message)
             })?;
             // Another request of this connection may have been faster.
             let _ = admission.session.set(permit);
@@ -129,45 +130,45 @@ impl Dashboard {
         }
         let parts: Vec<&str> = path.trim_start_matches("/api/").split('/').collect();
         if *request.method() == Method::POST {
-            return self.act(&parts, &query, request.into_body()).await;
+            return self.handle_post(&parts, &query, request.into_body()).await;
         }
-        self.look(&parts, &query).await
+        self.handle_get(&parts, &query).await
     }
 
-    fn log_in(&self, key: &str) -> Reply {
-        let session = self.door.lock().enter(key, Instant::now());
+    fn log_in(&self, key: &str) -> ApiResult {
+        let session = self.auth.lock().redeem(key, Instant::now());
         let session = session.ok_or_else(|| {
             let message = "this link has been used, or is older than ten minutes: `swarm dashboard` prints another one";
-            Refusal::new(StatusCode::UNAUTHORIZED, message)
+            ApiError::new(StatusCode::UNAUTHORIZED, message)
         })?;
-        // What is behind the # is never sent: the page keeps it.
+        // Browsers never send the URL fragment; the page's script stores it.
         let page = HeaderValue::from_str(&format!("/#{session}"));
-        let page = page.map_err(|error| Refusal::internal(error.to_string()))?;
-        let mut answer = answer::empty(StatusCode::SEE_OTHER);
-        answer.headers_mut().insert(LOCATION, page);
-        Ok(answer)
+        let page = page.map_err(|error| ApiError::internal(error.to_string()))?;
+        let mut response = response::empty(StatusCode::SEE_OTHER);
+        response.headers_mut().insert(LOCATION, page);
+        Ok(response)
     }
 
-    /// The node of a task that has one.
-    async fn node_of(&self, task: &str) -> Result<String, Refusal> {
-        let state = self.parts.place.ground().await?.consensus.store().state();
+    /// Returns the ID of the node that a task is assigned to.
+    async fn node_of(&self, task: &str) -> Result<String, ApiError> {
+        let state = self.config.access.context().await?.consensus.store().state();
         let node = state.task(task).map(|task| task.node_id.clone());
         node.filter(|node| !node.is_empty()).ok_or_else(|| {
-            Refusal::missing("this task has no container: it is gone, or no node has it yet")
+            ApiError::not_found("this task has no container: it was removed or is not assigned to a node yet")
         })
     }
 
-    async fn look(&self, parts: &[&str], query: &Query) -> Reply {
+    async fn handle_get(&self, parts: &[&str], query: &Query) -> ApiResult {
         match parts {
             ["live"] => {
-                self.parts.place.ground().await?;
-                let (first, news) = self.live.subscribe().await;
-                // A page that is too slow asks again, and gets everything.
-                let news = stream::unfold(news, |mut news| async move {
-                    Some((news.recv().await.ok()?, news))
+                self.config.access.context().await?;
+                let (first, updates) = self.live.subscribe().await;
+                // The stream ends for a browser that lags; it reconnects and gets the full model.
+                let updates = stream::unfold(updates, |mut updates| async move {
+                    Some((updates.recv().await.ok()?, updates))
                 });
-                let all = stream::iter([first]).chain(news);
-                Ok(answer::stream("text/event-stream", all))
+                let all = stream::iter([first]).chain(updates);
+                Ok(response::stream("text/event-stream", all))
             }
             ["why", kind, id] => ok(&self.why(kind, id).await?),
             ["events"] => match query.get("ref") {
@@ -175,21 +176,21 @@ impl Dashboard {
                 reference => ok(&self.events(reference).await?),
             },
             ["calls"] => {
-                let state = self.parts.place.ground().await?.consensus.store().state();
-                ok(&self.calls.now(&state, &self.parts.nodes).await)
+                let state = self.config.access.context().await?.consensus.store().state();
+                ok(&self.connections.get(&state, &self.config.nodes).await)
             }
             ["tasks", task, "log"] => {
                 let node = self.node_of(task).await?;
-                let log = terminal::log(&*self.parts.nodes, &node, task).await?;
-                Ok(answer::stream("text/plain; charset=utf-8", log))
+                let log = terminal::log(&*self.config.nodes, &node, task).await?;
+                Ok(response::stream("text/plain; charset=utf-8", log))
             }
-            _ => Err(Refusal::missing("page not found")),
+            _ => Err(ApiError::not_found("page not found")),
         }
     }
 
-    async fn act(&self, parts: &[&str], query: &Query, body: Incoming) -> Reply {
-        let services = &self.parts.services;
-        let size = || -> Result<ExecResize, Refusal> {
+    async fn handle_post(&self, parts: &[&str], query: &Query, body: Incoming) -> ApiResult {
+        let services = &self.config.services;
+        let size = || -> Result<ExecResize, ApiError> {
             Ok(ExecResize {
                 rows: query.number("rows")?.unwrap_or_default(),
                 columns: query.number("columns")?.unwrap_or_default(),
@@ -198,7 +199,7 @@ impl Dashboard {
         match parts {
             ["services", id, "scale"] => {
                 let replicas = query.number("replicas")?;
-                let replicas = replicas.ok_or_else(|| Refusal::bad("say how many replicas"))?;
+                let replicas = replicas.ok_or_else(|| ApiError::bad_request("the number of replicas is required"))?;
                 actions::scale(services, id, replicas).await?;
             }
             ["services", id, "update"] => actions::update(services, id, query.get("image")).await?,
@@ -209,57 +210,57 @@ impl Dashboard {
             }
             ["tasks", task, "terminal", name] => {
                 let node = self.node_of(task).await?;
-                let said = self
+                let output = self
                     .terminals
-                    .open(&*self.parts.nodes, &node, task, name, size()?)
+                    .open(&*self.config.nodes, &node, task, name, size()?)
                     .await?;
-                return Ok(answer::stream("application/octet-stream", said));
+                return Ok(response::stream("application/octet-stream", output));
             }
             ["terminals", name, "keys"] => {
-                let typed = whole(body, TYPED_MAX).await?;
-                self.terminals.send(name, Sent::Stdin(typed)).await?;
+                let typed = read_body(body, INPUT_MAX).await?;
+                self.terminals.send(name, Input::Stdin(typed)).await?;
             }
-            ["terminals", name, "size"] => self.terminals.send(name, Sent::Resize(size()?)).await?,
-            _ => return Err(Refusal::missing("page not found")),
+            ["terminals", name, "size"] => self.terminals.send(name, Input::Resize(size()?)).await?,
+            _ => return Err(ApiError::not_found("page not found")),
         }
         done()
     }
 
     fn insight(&self) -> InsightClient<swarm_docker::Services> {
-        InsightClient::new(self.parts.services.clone()).max_decoding_message_size(MESSAGE_MAX)
+        InsightClient::new(self.config.services.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// The same as `swarm why` says.
-    async fn why(&self, kind: &str, id: &str) -> Result<Value, Refusal> {
+    /// Returns the explanation that `swarm why` prints.
+    async fn why(&self, kind: &str, id: &str) -> Result<Value, ApiError> {
         let kind = match kind {
             "services" => ObjectKind::Service,
             "tasks" => ObjectKind::Task,
             "nodes" => ObjectKind::Node,
             "networks" => ObjectKind::Network,
-            _ => return Err(Refusal::missing("page not found")),
+            _ => return Err(ApiError::not_found("page not found")),
         };
         let request = ExplainRequest {
             kind: kind.into(),
             r#ref: id.to_owned(),
         };
-        let told = self.insight().explain(request).await?.into_inner();
-        let parts = told.parts.iter().map(|part| {
+        let explanation = self.insight().explain(request).await?.into_inner();
+        let parts = explanation.parts.iter().map(|part| {
             json!({"subject": part.subject, "well": part.well, "text": part.text, "lines": part.lines})
         });
         Ok(json!({
-            "name": told.name,
-            "well": told.well,
-            "summary": told.summary,
+            "name": explanation.name,
+            "well": explanation.well,
+            "summary": explanation.summary,
             "parts": parts.collect::<Vec<_>>(),
-            "advice": told.advice,
+            "advice": explanation.advice,
         }))
     }
 
-    /// Everything of the last hour. All pages ask for it again and again: they are told the same for some seconds.
-    async fn last_hour(&self) -> Result<Value, Refusal> {
+    /// Returns all events of the last hour. Every browser polls this, so it is cached briefly.
+    async fn last_hour(&self) -> Result<Value, ApiError> {
         let mut last = self.events.lock().await;
         if let Some((at, known)) = &*last
-            && at.elapsed() < FRESH
+            && at.elapsed() < CACHE_TTL
         {
             return Ok(known.clone());
         }
@@ -268,8 +269,8 @@ impl Dashboard {
         Ok(events)
     }
 
-    /// What has happened in the last hour, the newest first.
-    async fn events(&self, reference: &str) -> Result<Value, Refusal> {
+    /// Returns the last hour's events for `reference` (empty for all objects), newest first.
+    async fn events(&self, reference: &str) -> Result<Value, ApiError> {
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
@@ -305,15 +306,15 @@ impl Dashboard {
     }
 }
 
-async fn whole(mut body: Incoming, max: usize) -> Result<Bytes, Refusal> {
+async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, ApiError> {
     let mut all = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Refusal::bad(error.to_string()))?;
+        let frame = frame.map_err(|error| ApiError::bad_request(error.to_string()))?;
         all.extend_from_slice(&frame.into_data().unwrap_or_default());
         if all.len() > max {
-            return Err(Refusal::new(
+            return Err(ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
-                format!("more than {max} bytes"),
+                format!("the request body is larger than {max} bytes"),
             ));
         }
     }

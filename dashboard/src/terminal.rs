@@ -1,4 +1,5 @@
-//! A task's log, and a terminal in it: its output is the answer to one request, what is typed comes by others.
+//! Task logs and terminals. A terminal's output streams in one response; its input arrives in
+//! separate requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,32 +7,32 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_docker::answer::Refusal;
+use swarm_docker::response::ApiError;
 use swarm_docker::nodes::{Nodes, local};
-use swarm_proto::v1::exec_request::Message as Sent;
-use swarm_proto::v1::exec_response::Message as Said;
+use swarm_proto::v1::exec_request::Message as Input;
+use swarm_proto::v1::exec_response::Message as Output;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, LogsRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// What is typed may wait for a program that does not read.
-const WAITING: usize = 64;
-/// Terminals at once.
-const MOST: usize = 200;
-/// Lines of the past.
+/// Maximum number of input messages queued for a program that is not reading.
+const QUEUE_MAX: usize = 64;
+/// Maximum number of open terminals.
+const TERMINALS_MAX: usize = 200;
+/// Number of past log lines shown.
 const LINES: u64 = 500;
-/// What most images have.
+/// Starts bash if the image has it, and sh otherwise.
 const SHELL: [&str; 3] = [
     "/bin/sh",
     "-c",
     "command -v bash >/dev/null && exec bash || exec sh",
 ];
 
-/// Terminals that are open, by the names that pages gave them.
+/// Open terminals, by the name that the browser chose.
 #[derive(Default)]
 pub struct Terminals(Arc<Mutex<HashMap<String, mpsc::Sender<ExecRequest>>>>);
 
-/// Takes the terminal out when its page has gone.
+/// Unregisters a terminal when its browser disconnects.
 struct Open(
     Arc<Mutex<HashMap<String, mpsc::Sender<ExecRequest>>>>,
     String,
@@ -44,7 +45,8 @@ impl Drop for Open {
 }
 
 impl Terminals {
-    /// Starts a shell in a task's container. Returns what it writes; it ends when nobody reads that any more.
+    /// Starts a shell in a task's container and returns its output. Dropping the stream ends the
+    /// shell.
     pub async fn open(
         &self,
         nodes: &dyn Nodes,
@@ -52,13 +54,13 @@ impl Terminals {
         task: &str,
         name: &str,
         size: ExecResize,
-    ) -> Result<impl Stream<Item = Bytes> + Send + use<>, Refusal> {
-        let (keys, typed) = mpsc::channel(WAITING);
+    ) -> Result<impl Stream<Item = Bytes> + Send + use<>, ApiError> {
+        let (keys, typed) = mpsc::channel(QUEUE_MAX);
         {
             let mut open = self.0.lock();
-            if name.is_empty() || open.contains_key(name) || open.len() >= MOST {
-                return Err(Refusal::bad(
-                    "there is such a terminal already, or there are too many",
+            if name.is_empty() || open.contains_key(name) || open.len() >= TERMINALS_MAX {
+                return Err(ApiError::bad_request(
+                    "cannot open a terminal: the name is empty or in use, or too many are open",
                 ));
             }
             open.insert(name.to_owned(), keys.clone());
@@ -73,27 +75,27 @@ impl Terminals {
             ..ExecStart::default()
         };
         let first = ExecRequest {
-            message: Some(Sent::Start(start)),
+            message: Some(Input::Start(start)),
         };
-        let ended = |_| Refusal::internal("the terminal has ended");
+        let ended = |_| ApiError::internal("the terminal has ended");
         keys.send(first).await.map_err(ended)?;
         let mut node = local(nodes, node).await?;
-        let said = node.exec(ReceiverStream::new(typed)).await?.into_inner();
-        Ok(said.map(move |said| {
-            // As long as somebody reads.
+        let output = node.exec(ReceiverStream::new(typed)).await?.into_inner();
+        Ok(output.map(move |output| {
+            // Keeps the terminal registered while the stream exists.
             let _open = &open;
-            match said.map(|said| said.message) {
-                Ok(Some(Said::Stdout(data) | Said::Stderr(data))) => data,
-                Ok(Some(Said::ExitCode(code))) => format!("\r\n[ended with {code}]\r\n").into(),
+            match output.map(|output| output.message) {
+                Ok(Some(Output::Stdout(data) | Output::Stderr(data))) => data,
+                Ok(Some(Output::ExitCode(code))) => format!("\r\n[exited with code {code}]\r\n").into(),
                 Ok(None) => Bytes::new(),
                 Err(status) => format!("\r\n[{}]\r\n", status.message()).into(),
             }
         }))
     }
 
-    /// Passes on what somebody has typed, or the new size of his terminal.
-    pub async fn send(&self, name: &str, message: Sent) -> Result<(), Refusal> {
-        let missing = || Refusal::missing("this terminal has ended");
+    /// Forwards input or a resize to the named terminal.
+    pub async fn send(&self, name: &str, message: Input) -> Result<(), ApiError> {
+        let missing = || ApiError::not_found("this terminal has ended");
         let keys = self.0.lock().get(name).cloned().ok_or_else(missing)?;
         let message = ExecRequest {
             message: Some(message),
@@ -102,12 +104,12 @@ impl Terminals {
     }
 }
 
-/// The last lines of a task's output, and what comes.
+/// Streams the last lines of a task's log, then follows it.
 pub async fn log(
     nodes: &dyn Nodes,
     node: &str,
     task: &str,
-) -> Result<impl Stream<Item = Bytes> + Send + use<>, Refusal> {
+) -> Result<impl Stream<Item = Bytes> + Send + use<>, ApiError> {
     let request = LogsRequest {
         task: task.to_owned(),
         follow: true,

@@ -1,4 +1,4 @@
-//! The certificate that browsers see: the user's, or one that this node makes for itself and keeps.
+//! The dashboard's TLS certificate: supplied by the user, or self-signed and stored on disk.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -15,25 +15,25 @@ fn unusable(path: &Path, error: impl std::fmt::Display) -> String {
     format!("{}: {error}", path.display())
 }
 
-/// Certificate and key from two files, or from the one of this node, which is made if it is not there. Returns the
-/// fingerprint as browsers show it.
+/// Loads the `given` certificate and key, or else the self-signed pair, which is generated if it is
+/// missing. Also returns the fingerprint, formatted as browsers show it.
 ///
 /// # Errors
-/// A sentence with the file.
+/// Fails with a message that names the unusable file.
 pub fn config(
-    own: &Path,
+    self_signed: &Path,
     given: Option<(&Path, &Path)>,
 ) -> Result<(Arc<ServerConfig>, String), String> {
-    if given.is_none() && !own.exists() {
-        make(own).map_err(|error| unusable(own, error))?;
+    if given.is_none() && !self_signed.exists() {
+        make(self_signed).map_err(|error| unusable(self_signed, error))?;
     }
-    let (certificate, key) = given.unwrap_or((own, own));
+    let (certificate, key) = given.unwrap_or((self_signed, self_signed));
     let chain =
         CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let chain = chain.map_err(|error| unusable(certificate, error))?;
     let first = chain
         .first()
-        .ok_or_else(|| unusable(certificate, "no certificate is in it"))?;
+        .ok_or_else(|| unusable(certificate, "the file contains no certificate"))?;
     let digest = Sha256::digest(first);
     let fingerprint: Vec<String> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
     let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, error))?;
@@ -41,7 +41,7 @@ pub fn config(
         .with_no_client_auth()
         .with_single_cert(chain, key);
     let mut config = config.map_err(|error| unusable(certificate, error))?;
-    // Many streams on one connection: browsers open six at most.
+    // HTTP/2 multiplexes streams; browsers open at most six HTTP/1.1 connections.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok((Arc::new(config), fingerprint.join(":")))
 }
@@ -64,16 +64,16 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test")]
-    fn the_certificate_of_a_node_stays_the_same() {
+    fn the_self_signed_certificate_is_reused() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = std::env::temp_dir().join(format!("swarm-page-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
-        let own = dir.join("dashboard.pem");
-        let first = config(&own, None).unwrap().1;
+        let self_signed = dir.join("dashboard.pem");
+        let first = config(&self_signed, None).unwrap().1;
         assert_eq!(first.split(':').count(), 32);
-        assert_eq!(config(&own, None).unwrap().1, first);
+        assert_eq!(config(&self_signed, None).unwrap().1, first);
         let missing = dir.join("missing.pem");
-        let error = config(&own, Some((&missing, &own))).unwrap_err();
+        let error = config(&self_signed, Some((&missing, &self_signed))).unwrap_err();
         assert!(error.contains("missing.pem"), "{error}");
         std::fs::remove_dir_all(&dir).unwrap();
     }

@@ -1,7 +1,8 @@
-//! The whole cluster as one engine: what `cluster.sock` serves.
+//! The API on `cluster.sock`, which presents the whole cluster as one Docker engine.
 //!
-//! A manager answers. It asks the nodes over their own API ([`crate::nodes`]), and keeps nothing but the names of the
-//! containers that were made here: those are in the managers' state. What is about one container goes to its node as it came.
+//! A manager serves it by querying each node's API ([`crate::nodes`]). Its only state is one entry
+//! per cluster container (a container created through this API) in the replicated store. Requests
+//! about a single container are forwarded to its node.
 
 pub mod containers;
 pub mod create;
@@ -13,9 +14,9 @@ pub mod images;
 pub mod members;
 pub mod names;
 pub mod networks;
-pub mod place;
+pub mod placement;
 pub mod progress;
 pub mod rules;
 pub mod system;
 pub mod volumes;
-pub mod wish;
+pub mod container_config;

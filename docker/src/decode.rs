@@ -1,7 +1,7 @@
-//! Reads JSON as Docker's engine does: keys in any case, `null` for what is absent or empty.
+//! Deserialises JSON as dockerd does: keys are case-insensitive, and `null` means absent or empty.
 //!
-//! Pure. Keys are compared without regard to case where a struct of ours has fields, never in maps: those of
-//! labels are people's own. What is of the wrong type is named by its path.
+//! Pure. Only struct fields are case-insensitive; map keys, such as labels, belong to the user. A
+//! type error names the path of the offending value.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,16 +11,16 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer as _, 
 use serde::forward_to_deserialize_any;
 use serde_json::{Map, Value};
 
-/// A value, and the keys that its type does not have.
+/// A decoded value and the keys that its type does not have.
 #[derive(Debug)]
 pub struct Decoded<T> {
-    /// What was read.
+    /// The decoded value.
     pub value: T,
     /// Paths of keys that were skipped: "TaskTemplate.Foo".
     pub unknown: Vec<String>,
 }
 
-/// Something is of the wrong type.
+/// A JSON value has the wrong type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrongType(String);
 
@@ -38,37 +38,37 @@ impl de::Error for WrongType {
     }
 }
 
-/// Reads a value of a type whose structs have `#[serde(default)]`.
+/// Decodes a type whose structs have `#[serde(default)]`.
 ///
 /// # Errors
-/// Something in it has the wrong type; the error begins with its path.
+/// Fails if a value has the wrong type; the message begins with its path.
 pub fn decode<T: DeserializeOwned>(value: Value) -> Result<Decoded<T>, WrongType> {
-    let place = Place::default();
+    let cursor = Cursor::default();
     let read = T::deserialize(Lenient {
         value,
-        place: &place,
+        cursor: &cursor,
     });
     match read {
         Ok(value) => Ok(Decoded {
             value,
-            unknown: place.unknown.into_inner(),
+            unknown: cursor.unknown.into_inner(),
         }),
-        Err(WrongType(reason)) => Err(WrongType(match place.path.into_inner().as_slice() {
+        Err(WrongType(reason)) => Err(WrongType(match cursor.path.into_inner().as_slice() {
             [] => reason,
             path => format!("{}: {reason}", joined(path)),
         })),
     }
 }
 
-/// Where the reader is, and what it has passed over.
+/// The decoder's current path and the unknown keys that it has skipped.
 #[derive(Default)]
-struct Place {
+struct Cursor {
     path: RefCell<Vec<String>>,
     unknown: RefCell<Vec<String>>,
 }
 
-impl Place {
-    /// Reads what is under a key. After an error the path stays as it is, to be told.
+impl Cursor {
+    /// Runs `read` with `step` appended to the path. On error the path is kept for the message.
     fn under<T>(
         &self,
         step: String,
@@ -87,7 +87,7 @@ impl Place {
     }
 }
 
-/// "Ports[0].Protocol"
+/// Formats a path, such as "Ports[0].Protocol".
 fn joined(path: &[String]) -> String {
     let mut text = String::new();
     for step in path {
@@ -101,7 +101,7 @@ fn joined(path: &[String]) -> String {
 
 struct Lenient<'a> {
     value: Value,
-    place: &'a Place,
+    cursor: &'a Cursor,
 }
 
 impl Lenient<'_> {
@@ -153,7 +153,7 @@ impl<'de> de::Deserializer<'de> for Lenient<'_> {
     deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
     numbers! { float: deserialize_f32 deserialize_f64 }
 
-    /// For fields that take any JSON: it stays as it is.
+    /// Passes the value through unchanged, for fields that accept any JSON.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, WrongType> {
         de::Deserializer::deserialize_any(self.value, visitor)
             .map_err(|error| WrongType(error.to_string()))
@@ -202,7 +202,7 @@ impl<'de> de::Deserializer<'de> for Lenient<'_> {
         };
         visitor.visit_seq(Items {
             values: values.into_iter().enumerate(),
-            place: self.place,
+            cursor: self.cursor,
         })
     }
 
@@ -212,7 +212,7 @@ impl<'de> de::Deserializer<'de> for Lenient<'_> {
             Value::Object(map) => map,
             _ => return self.wrong("an object"),
         };
-        visitor.visit_map(Entries::new(map.into_iter().collect(), self.place))
+        visitor.visit_map(Entries::new(map.into_iter().collect(), self.cursor))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -226,20 +226,20 @@ impl<'de> de::Deserializer<'de> for Lenient<'_> {
             Value::Object(map) => map,
             _ => return self.wrong("an object"),
         };
-        // Of two keys for one field, the later one counts.
+        // If two keys name the same field, the later one wins.
         let mut known: Vec<(String, Value)> = Vec::with_capacity(map.len());
         for (key, value) in map {
             let exact = fields.iter().find(|field| **field == key);
             let field =
                 exact.or_else(|| fields.iter().find(|field| field.eq_ignore_ascii_case(&key)));
             let Some(field) = field else {
-                self.place.skip(&key);
+                self.cursor.skip(&key);
                 continue;
             };
             known.retain(|(name, _)| name != field);
             known.push(((*field).to_owned(), value));
         }
-        visitor.visit_map(Entries::new(known, self.place))
+        visitor.visit_map(Entries::new(known, self.cursor))
     }
 
     forward_to_deserialize_any! {
@@ -249,7 +249,7 @@ impl<'de> de::Deserializer<'de> for Lenient<'_> {
 
 struct Items<'a> {
     values: std::iter::Enumerate<std::vec::IntoIter<Value>>,
-    place: &'a Place,
+    cursor: &'a Cursor,
 }
 
 impl<'de> de::SeqAccess<'de> for Items<'_> {
@@ -262,24 +262,24 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         let Some((index, value)) = self.values.next() else {
             return Ok(None);
         };
-        let place = self.place;
-        let read = || seed.deserialize(Lenient { value, place });
-        place.under(format!("[{index}]"), read).map(Some)
+        let cursor = self.cursor;
+        let read = || seed.deserialize(Lenient { value, cursor });
+        cursor.under(format!("[{index}]"), read).map(Some)
     }
 }
 
 struct Entries<'a> {
     entries: std::vec::IntoIter<(String, Value)>,
     next: Option<(String, Value)>,
-    place: &'a Place,
+    cursor: &'a Cursor,
 }
 
 impl<'a> Entries<'a> {
-    fn new(entries: Vec<(String, Value)>, place: &'a Place) -> Self {
+    fn new(entries: Vec<(String, Value)>, cursor: &'a Cursor) -> Self {
         Self {
             entries: entries.into_iter(),
             next: None,
-            place,
+            cursor,
         }
     }
 }
@@ -301,8 +301,8 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, WrongType> {
         let (key, value) = self.next.take().unwrap_or_default();
-        let place = self.place;
-        place.under(key, || seed.deserialize(Lenient { value, place }))
+        let cursor = self.cursor;
+        cursor.under(key, || seed.deserialize(Lenient { value, cursor }))
     }
 }
 
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_known_in_any_case_but_those_of_maps_stay() {
+    fn field_names_ignore_case_but_map_keys_do_not() {
         let read = decode::<Spec>(json!({
             "NAME": "web", "labels": {"Tier": "a", "tier": "b"}, "mode": {"REPLICAS": 3},
             "any": {"Some": {"Key": 1}},
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn null_is_what_is_absent() {
+    fn null_means_absent() {
         let nulls = json!({
             "Name": null, "Labels": null, "Mode": null, "Env": null, "Ratio": null, "Any": null,
         });
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_the_wrong_type_is_named_by_its_path() {
+    fn a_type_error_names_the_path() {
         for (value, expected) in [
             (
                 json!({"name": 1}),
@@ -394,13 +394,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_nobody_knows_are_told() {
+    fn unknown_keys_are_reported() {
         let read = decode::<Spec>(json!({"Foo": 1, "Mode": {"Bar": {"Name": 2}}})).unwrap();
         assert_eq!(read.unknown, ["Foo", "Mode.Bar"]);
     }
 
     #[test]
-    fn of_two_keys_for_one_field_the_later_counts() {
+    fn the_later_of_two_keys_for_one_field_wins() {
         let read = decode::<Spec>(json!({"Name": "a", "name": "b"})).unwrap();
         assert_eq!(read.value.name, "b");
     }

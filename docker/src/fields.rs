@@ -1,27 +1,27 @@
-//! Objects of Docker's JSON: keys in its order, times and spans in its form. Pure.
+//! Helpers for Docker's JSON: objects with ordered keys, timestamps and durations. Pure.
 
 use prost_types::{Duration, Timestamp};
 use serde_json::{Map, Value};
 
-/// Keys in order.
+/// A builder of JSON objects that preserves key order.
 #[derive(Default)]
 pub struct Fields(Map<String, Value>);
 
 impl Fields {
-    /// No keys yet.
+    /// Creates an empty object.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Always there.
+    /// Adds a field.
     #[must_use]
     pub fn put(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.0.insert(key.to_owned(), value.into());
         self
     }
 
-    /// Left out when empty, zero, false or null, as Docker leaves out most.
+    /// Adds a field unless it is empty, zero, false or null, like Go's `omitempty`.
     #[must_use]
     pub fn some(self, key: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
@@ -32,7 +32,7 @@ impl Fields {
         }
     }
 
-    /// Left out when there is none; an empty one is shown.
+    /// Adds a field unless it is `None`. Empty values are included.
     #[must_use]
     pub fn maybe(self, key: &str, value: Option<impl Into<Value>>) -> Self {
         match value {
@@ -48,7 +48,7 @@ impl From<Fields> for Value {
     }
 }
 
-/// What Docker leaves out.
+/// Returns whether Docker would omit the value as empty.
 #[must_use]
 pub fn is_empty(value: &Value) -> bool {
     match value {
@@ -61,14 +61,14 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// "2026-11-23T17:11:05.72Z"; the year 1 for a time that is not known, as Docker shows it.
+/// Formats a timestamp as "2026-11-23T17:11:05.72Z". Like Docker, uses year 1 for an unknown time.
 #[must_use]
 pub fn time(at: Option<&Timestamp>) -> String {
     let at = at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
     at.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), |at| at.to_string())
 }
 
-/// Nanoseconds.
+/// Converts a duration to nanoseconds.
 #[must_use]
 pub fn nanos(span: &Duration) -> i64 {
     span.seconds
@@ -76,21 +76,21 @@ pub fn nanos(span: &Duration) -> i64 {
         .saturating_add(span.nanos.into())
 }
 
-/// From nanoseconds.
+/// Converts nanoseconds to a duration.
 #[must_use]
 pub fn span(nanos: i64) -> Duration {
     Duration {
         seconds: nanos / 1_000_000_000,
-        // Below a billion.
+        // The remainder is below a billion, so it fits.
         nanos: (nanos % 1_000_000_000) as i32,
     }
 }
 
-/// Reads a point in time of a query: seconds since 1970 with up to nine digits after the point, or RFC 3339.
-/// `None` if it is not given.
+/// Parses a time from a query: Unix seconds with up to nine decimal places, or RFC 3339. Returns
+/// `None` for an empty string or "0".
 ///
 /// # Errors
-/// It is neither.
+/// Fails if the text is in neither format.
 pub fn parse_time(text: &str) -> Result<Option<Timestamp>, String> {
     if matches!(text, "" | "0") {
         return Ok(None);
@@ -104,7 +104,7 @@ pub fn parse_time(text: &str) -> Result<Option<Timestamp>, String> {
         return Ok(Some(Timestamp { seconds, nanos }));
     }
     let at: jiff::Timestamp =
-        (text.parse()).map_err(|_| format!("invalid value {text:?}: it is no point in time"))?;
+        (text.parse()).map_err(|_| format!("invalid value {text:?}: expected a Unix or RFC 3339 timestamp"))?;
     Ok(Some(Timestamp {
         seconds: at.as_second(),
         nanos: at.subsec_nanosecond(),
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_nanoseconds() {
+    fn durations_are_nanoseconds() {
         for number in [0, 1, 5_000_000_000, 7_776_000_000_000_001, -1_500_000_000] {
             assert_eq!(nanos(&span(number)), number);
         }

@@ -1,4 +1,4 @@
-//! Filters of lists, as clients of different ages write them. Pure.
+//! The `filters` parameter of list requests, in both the old and the new client format. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -6,22 +6,22 @@ use std::sync::OnceLock;
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 use crate::fields::parse_time;
 
-/// Most values of all filters together.
+/// Maximum number of values across all filters.
 const VALUES_MAX: usize = 10_000;
 
-/// Most bytes that a pattern may take when it is ready to be used.
+/// Maximum size of a compiled pattern in bytes.
 const PATTERN_MAX: usize = 1 << 18;
 
-/// Most values of the filter `name` that are regular expressions and not plain names. Each is compiled and kept.
+/// Maximum number of regular expressions in the `name` filter. Each is compiled and cached.
 const PATTERNS_MAX: usize = 64;
 
-/// Most bytes of the text of one regular expression.
+/// Maximum length of a regular expression in bytes.
 const PATTERN_TEXT_MAX: usize = 4096;
 
-/// Values by the name of their filter: `{"name": {"web": true}}`, or `{"name": ["web"]}`.
+/// Values by filter name, parsed from `{"name": {"web": true}}` or `{"name": ["web"]}`.
 #[derive(Clone, Debug, Default)]
 pub struct Filters(BTreeMap<String, Vec<String>>, OnceLock<Vec<Pattern>>);
 
@@ -46,7 +46,8 @@ impl Pattern {
         !text.contains(|c: char| "\\+*?()|[]{}^$".contains(c))
     }
 
-    /// `None` if it is invalid or too large: it then matches nothing.
+    /// Compiles a pattern. Returns `None` if it is invalid or too large, so that it matches
+    /// nothing.
     fn new(text: &str) -> Option<Self> {
         if Self::is_plain(text) {
             return Some(Self::Plain(text.to_owned()));
@@ -69,10 +70,10 @@ impl Pattern {
     }
 }
 
-fn check_patterns(names: &[String]) -> Result<(), Refusal> {
+fn check_patterns(names: &[String]) -> Result<(), ApiError> {
     let patterns = || names.iter().filter(|name| !Pattern::is_plain(name));
     if patterns().count() > PATTERNS_MAX || patterns().any(|text| text.len() > PATTERN_TEXT_MAX) {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "invalid filter 'name': use at most {PATTERNS_MAX} regular expressions of at most {PATTERN_TEXT_MAX} bytes each"
         )));
     }
@@ -80,12 +81,12 @@ fn check_patterns(names: &[String]) -> Result<(), Refusal> {
 }
 
 impl Filters {
-    /// Reads the query parameter `filters`; an empty text is no filter.
+    /// Parses the `filters` query parameter. An empty string means no filters.
     ///
     /// # Errors
-    /// It has neither form.
-    pub fn parse(text: &str) -> Result<Self, Refusal> {
-        let malformed = || Refusal::bad("invalid filter");
+    /// Fails if the text is in neither format or exceeds a limit.
+    pub fn parse(text: &str) -> Result<Self, ApiError> {
+        let malformed = || ApiError::bad_request("invalid filter");
         if text.is_empty() {
             return Ok(Self::default());
         }
@@ -106,7 +107,7 @@ impl Filters {
             let values = values.ok_or_else(malformed)?;
             left = left
                 .checked_sub(values.len())
-                .ok_or_else(|| Refusal::bad(format!("more than {VALUES_MAX} values in filters")))?;
+                .ok_or_else(|| ApiError::bad_request(format!("more than {VALUES_MAX} values in filters")))?;
             filters.insert(name, values);
         }
         let filters = Self(filters, OnceLock::new());
@@ -114,30 +115,30 @@ impl Filters {
         Ok(filters)
     }
 
-    /// Refuses filters that a list does not have.
+    /// Checks that only the `known` filters are used.
     ///
     /// # Errors
-    /// There is another one than these.
-    pub fn only(&self, known: &[&str]) -> Result<(), Refusal> {
+    /// Fails with the name of the first unknown filter.
+    pub fn only(&self, known: &[&str]) -> Result<(), ApiError> {
         match self.0.keys().find(|name| !known.contains(&name.as_str())) {
             None => Ok(()),
-            Some(unknown) => Err(Refusal::bad(format!("invalid filter '{unknown}'"))),
+            Some(unknown) => Err(ApiError::bad_request(format!("invalid filter '{unknown}'"))),
         }
     }
 
-    /// There are none.
+    /// Returns whether there are no filters.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether one of these is given.
+    /// Returns whether any of the named filters is given.
     #[must_use]
     pub fn is_of_any(&self, names: &[&str]) -> bool {
         names.iter().any(|name| self.0.contains_key(*name))
     }
 
-    /// All but these.
+    /// Returns a copy without the named filters.
     #[must_use]
     pub fn without(&self, names: &[&str]) -> Self {
         let mut left = Self(self.0.clone(), OnceLock::new());
@@ -145,7 +146,7 @@ impl Filters {
         left
     }
 
-    /// With these values as the only ones of a filter.
+    /// Replaces the values of one filter.
     #[must_use]
     pub fn with(mut self, name: &str, values: &[&str]) -> Self {
         let values = values.iter().map(|value| (*value).to_owned());
@@ -153,7 +154,7 @@ impl Filters {
         Self(self.0, OnceLock::new())
     }
 
-    /// As a query has it; empty if there are none.
+    /// Encodes the filters for a query. Returns an empty string if there are none.
     #[must_use]
     pub fn text(&self) -> String {
         match self.is_empty() {
@@ -162,25 +163,25 @@ impl Filters {
         }
     }
 
-    /// The values of one filter; empty if it is not given.
+    /// Returns the values of one filter; empty if it is not given.
     #[must_use]
     pub fn of(&self, name: &str) -> &[String] {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The values of one filter, to keep.
+    /// Returns a copy of the values of one filter.
     #[must_use]
     pub fn owned(&self, name: &str) -> Vec<String> {
         self.of(name).to_vec()
     }
 
-    /// Whether one of the values of a filter passes, or it has none.
+    /// Returns true if the filter is not given or any of its values satisfies `passes`.
     pub fn any(&self, name: &str, passes: impl FnMut(&String) -> bool) -> bool {
         let values = self.of(name);
         values.is_empty() || values.iter().any(passes)
     }
 
-    /// Whether one of the patterns of a filter is found in a text, or it has none. A part of a name is a pattern, too.
+    /// Returns true if the filter is not given or any of its patterns occurs in `text`.
     #[must_use]
     pub fn matches(&self, name: &str, text: &str) -> bool {
         let values = self.of(name);
@@ -194,46 +195,48 @@ impl Filters {
         }
     }
 
-    /// Whether a container of this name is meant by the filter `name`, which may have the slash that names have in lists.
+    /// Matches a container name against the `name` filter, with or without the leading slash.
     #[must_use]
     pub fn container(&self, name: &str) -> bool {
         self.matches("name", name) || self.matches("name", &format!("/{name}"))
     }
 
-    /// Whether labels have all that the filter `label` asks for, each "key" or "key=value".
+    /// Matches labels against the `label` and `label!` filters, whose values are "key" or
+    /// "key=value".
     #[must_use]
     pub fn labels(&self, labels: &BTreeMap<String, String>) -> bool {
         (self.of("label").iter()).all(|wanted| has_label(labels, wanted))
             && !(self.of("label!").iter()).any(|unwanted| has_label(labels, unwanted))
     }
 
-    /// The filter `until`: a point in time, or so long ago ("24h", "10m"). Seconds since 1970.
+    /// Returns the `until` filter in Unix seconds. Its value is a timestamp or an age ("24h",
+    /// "10m").
     ///
     /// # Errors
-    /// It is neither.
-    pub fn until(&self) -> Result<Option<i64>, Refusal> {
+    /// Fails if the value is in neither format, or if there are several.
+    pub fn until(&self) -> Result<Option<i64>, ApiError> {
         let text = match self.of("until") {
             [] => return Ok(None),
             [text] => text,
-            _ => return Err(Refusal::bad("more than one until filter specified")),
+            _ => return Err(ApiError::bad_request("more than one until filter specified")),
         };
         if let Ok(span) = text.parse::<jiff::SignedDuration>() {
             return Ok(Some(jiff::Timestamp::now().as_second() - span.as_secs()));
         }
-        let at = parse_time(text).map_err(Refusal::bad)?;
+        let at = parse_time(text).map_err(ApiError::bad_request)?;
         Ok(at.map(|at| at.seconds))
     }
 
-    /// A filter that is yes or no; `None` if it is not given.
+    /// Returns a boolean filter; `None` if it is not given.
     ///
     /// # Errors
-    /// It is neither.
-    pub fn flag(&self, name: &str) -> Result<Option<bool>, Refusal> {
+    /// Fails if the value is not a single boolean.
+    pub fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
         match self.of(name) {
             [] => Ok(None),
             [value] if value == "1" || value == "true" => Ok(Some(true)),
             [value] if value == "0" || value == "false" => Ok(Some(false)),
-            values => Err(Refusal::bad(format!(
+            values => Err(ApiError::bad_request(format!(
                 "invalid filter '{name}=[{}]'",
                 values.join(" ")
             ))),
@@ -253,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_say_the_same() {
+    fn both_formats_are_equivalent() {
         let new = Filters::parse(r#"{"name":{"a":true,"b":true}}"#).unwrap();
         let old = Filters::parse(r#"{"name":["a","b"]}"#).unwrap();
         assert_eq!(new, old);
@@ -263,10 +266,10 @@ mod tests {
     }
 
     #[test]
-    fn filters_that_a_list_does_not_have_are_refused_by_name() {
+    fn unknown_filters_are_rejected_by_name() {
         let filters = Filters::parse(r#"{"bad":["x"]}"#).unwrap();
-        let refusal = filters.only(&["name"]).unwrap_err();
-        assert_eq!(refusal.message, "invalid filter 'bad'");
+        let error = filters.only(&["name"]).unwrap_err();
+        assert_eq!(error.message, "invalid filter 'bad'");
         assert!(filters.only(&["bad"]).is_ok());
         for text in ["x", "[]", r#"{"a":1}"#, r#"{"a":[1]}"#] {
             assert_eq!(Filters::parse(text).unwrap_err().message, "invalid filter");
@@ -300,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn yes_and_no_are_read_and_nothing_else() {
+    fn boolean_filters_accept_only_booleans() {
         let flag = |text: &str| Filters::parse(text).unwrap().flag("dangling");
         assert_eq!(flag("{}").unwrap(), None);
         assert_eq!(flag(r#"{"dangling":{"true":true}}"#).unwrap(), Some(true));
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn until_is_a_time_or_so_long_ago() {
+    fn until_is_a_timestamp_or_an_age() {
         let of = |text: &str| {
             let filters = Filters::parse(&format!(r#"{{"until":["{text}"]}}"#)).unwrap();
             filters.until()
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_all_required_and_may_be_unwanted() {
+    fn label_filters_must_all_match_and_can_be_negated() {
         let labels = BTreeMap::from([("a".to_owned(), "1".to_owned())]);
         let passes = |text: &str| Filters::parse(text).unwrap().labels(&labels);
         assert!(passes("{}"));

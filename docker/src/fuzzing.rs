@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: what clients of Docker's API send, and the streams that they are sent.
+//! Fuzzing entry points for Docker API requests and attached streams.
 //!
-//! Each function takes what somebody else may send and panics when a rule is broken;
-//! `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is violated. `seeds` provides
+//! valid inputs. Only built with the `fuzzing` feature.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,20 +14,21 @@ use swarm_agent::owner::Owner;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ServiceSpec};
 
-use crate::answer::Refusal;
-use crate::call::Query;
+use crate::response::ApiError;
+use crate::request::Query;
 use crate::filters::Filters;
 use crate::node::attach;
 use crate::node::{create, show};
-use crate::swarm::logs::Wanted;
+use crate::swarm::logs::LogQuery;
 use crate::swarm::{read, registry_auth, write};
 use crate::version::ApiVersion;
 use crate::{router, routes};
 
 pub use attach::fuzzing::docker_stream;
 
-/// A request, whose first byte says what it is: a container, a service, or a path with its query. What is accepted is told
-/// back in a form that means the same when a client sends it again. Returns the spec of a service.
+/// Fuzzes a request. The first byte selects a container, a service, or a path with its query.
+/// Accepted input must survive a round trip through its inspect output. Returns the spec of a
+/// service.
 pub fn docker_request(data: &[u8]) -> Option<ServiceSpec> {
     let (kind, body) = data.split_first()?;
     match kind % 3 {
@@ -38,12 +39,12 @@ pub fn docker_request(data: &[u8]) -> Option<ServiceSpec> {
     None
 }
 
-fn refused(refusal: &Refusal) {
-    assert!(refusal.status.is_client_error() || refusal.status.as_u16() == 501);
-    assert!(!refusal.message.is_empty());
+fn check_error(error: &ApiError) {
+    assert!(error.status.is_client_error() || error.status.as_u16() == 501);
+    assert!(!error.message.is_empty());
 }
 
-/// Programs that replace a container by a newer one ask for it with what `inspect` has told them.
+/// Tools that recreate a container send its `inspect` output back, so that must round-trip.
 fn container(given: Value) {
     let image = json!({
         "Env": ["PATH=/bin"], "Cmd": ["serve"], "WorkingDir": "/srv", "Volumes": {"/data": {}},
@@ -52,10 +53,10 @@ fn container(given: Value) {
     let made = |given: &Value| create::container("/box", given, &image).map(|new| new.container);
     let first = match made(&given) {
         Ok(made) => made,
-        Err(refusal) => return refused(&refusal),
+        Err(error) => return check_error(&error),
     };
-    let second = made(&asked_again(first)).expect("what inspect shows can be asked for");
-    let third = made(&asked_again(second.clone())).expect("what inspect shows can be asked for");
+    let second = made(&request_from_inspect(first)).expect("inspect output is a valid create request");
+    let third = made(&request_from_inspect(second.clone())).expect("inspect output is a valid create request");
     let parts = |container: Container| {
         let (spec, host) = (container.spec, container.host);
         (
@@ -69,8 +70,8 @@ fn container(given: Value) {
     assert_eq!(parts(third), parts(second));
 }
 
-/// The body of a create from the answer of `inspect`, as such programs put it together.
-fn asked_again(container: Container) -> Value {
+/// Builds a create request from `inspect` output, as such tools do.
+fn request_from_inspect(container: Container) -> Value {
     let view = ContainerView {
         owner: Owner::Container(ContainerId::from("c1")),
         docker_id: "c".repeat(64),
@@ -88,18 +89,19 @@ fn asked_again(container: Container) -> Value {
 fn service(given: Value) -> Option<ServiceSpec> {
     let spec = match read::service_spec(given) {
         Ok(spec) => spec,
-        Err(refusal) => {
-            refused(&refusal);
+        Err(error) => {
+            check_error(&error);
             return None;
         }
     };
     let shown = write::service_spec(&spec);
-    let again = read::service_spec(shown.clone()).expect("what is shown can be asked for");
+    let again = read::service_spec(shown.clone()).expect("inspect output is a valid spec");
     assert_eq!(write::service_spec(&again), shown);
     Some(spec)
 }
 
-/// "/v1.43/containers/json?filters=…"; the query's values are also tried as what headers may have.
+/// Fuzzes a target such as "/v1.43/containers/json?filters=…". The `auth` parameter is also tried
+/// as a header value.
 fn path(text: &str) {
     let (path, query) = text.split_once('?').unwrap_or((text, ""));
     let path = path.trim_start_matches('/');
@@ -115,11 +117,11 @@ fn path(text: &str) {
                 }
             }
         }
-        Err(refusal) => refused(&refusal),
+        Err(error) => check_error(&error),
     }
     let query = Query::parse(query);
-    if let Err(refusal) = Wanted::of(&query) {
-        refused(&refusal);
+    if let Err(error) = LogQuery::of(&query) {
+        check_error(&error);
     }
     match Filters::parse(query.get("filters")) {
         Ok(filters) => {
@@ -129,13 +131,13 @@ fn path(text: &str) {
                 filters.labels(&BTreeMap::new()),
             );
         }
-        Err(refusal) => refused(&refusal),
+        Err(error) => check_error(&error),
     }
     if let Ok(value) = query.get("auth").parse() {
         let mut headers = HeaderMap::new();
         headers.insert("x-registry-auth", value);
-        if let Err(refusal) = registry_auth(&headers) {
-            refused(&refusal);
+        if let Err(error) = registry_auth(&headers) {
+            check_error(&error);
         }
     }
 }
@@ -144,7 +146,7 @@ fn path(text: &str) {
 pub mod seeds {
     pub use crate::node::attach::fuzzing::seeds::docker_stream;
 
-    /// For [`super::docker_request`].
+    /// Returns seeds for [`super::docker_request`].
     #[must_use]
     pub fn docker_request() -> Vec<Vec<u8>> {
         let texts = [
@@ -153,7 +155,7 @@ pub mod seeds {
                 0,
                 r#"{"Hostname":"","User":"","AttachStdin":false,"AttachStdout":true,"Tty":false,"OpenStdin":false,"Env":null,"Cmd":["true"],"Image":"nginx","Volumes":{},"WorkingDir":"","Entrypoint":null,"Labels":{},"HostConfig":{"Binds":["/a:/b:ro"],"NetworkMode":"default","PortBindings":{"80/tcp":[{"HostIp":"","HostPort":"8080"}]},"RestartPolicy":{"Name":"on-failure","MaximumRetryCount":3},"CapAdd":null,"Dns":[],"ConsoleSize":[0,0],"LogConfig":{"Type":"","Config":{}},"MemorySwappiness":-1,"Mounts":[{"Type":"volume","Source":"v","Target":"/v"}],"Tmpfs":{"/t":"size=64m"}},"NetworkingConfig":{"EndpointsConfig":{"default":{"Aliases":["a"],"IPAMConfig":{"IPv4Address":"10.0.0.7"}}}}}"#,
             ),
-            // As docker-py does: other cases, other empty values.
+            // As docker-py sends it, with different key case and empty values.
             (
                 0,
                 r#"{"Image":"a","Cmd":"sh","healthcheck":{"Test":["CMD","true"],"Interval":1000000000},"StopTimeout":-1,"HostConfig":{"NetworkMode":"host","Ulimits":[{"Name":"nofile","Soft":1,"Hard":2}],"Devices":null}}"#,

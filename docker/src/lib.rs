@@ -1,14 +1,14 @@
-//! Docker's Engine API, served for one node.
+//! The Docker Engine API, for one node or for the whole cluster.
 //!
-//! Translates between Docker's JSON and our messages; decides nothing. What is about the cluster goes to the node's own
-//! gRPC services, called in this process, so that checks and limits are those of everybody; what is about this node's
-//! containers goes to the handle that the agent has for them. Starts a loop for each connection, and one that remembers
-//! the cluster's last events.
+//! Translates between Docker's JSON and protobuf messages. Swarm requests go to the node's gRPC
+//! services in-process, so the same checks and limits apply as for any client. Requests about local
+//! containers go to the agent's `Containers` handle. Starts one loop per connection and one that
+//! records recent cluster events.
 
-#![recursion_limit = "256"] // one large object of JSON
+#![recursion_limit = "256"] // for the large `json!` object of `docker info`
 
-pub mod answer;
-pub mod call;
+pub mod response;
+pub mod request;
 pub mod cluster;
 pub mod decode;
 pub mod fields;
@@ -21,7 +21,7 @@ pub mod nodes;
 pub mod router;
 mod routes;
 mod server;
-mod shared;
+mod cache;
 pub mod swarm;
 mod system;
 pub mod version;
@@ -45,163 +45,165 @@ use tonic::Status;
 use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 use crate::nodes::Nodes;
 pub use crate::server::{Client, serve, serve_cluster};
-use crate::shared::SharedAnswers;
+use crate::cache::ResponseCache;
 use crate::swarm::events::EventLog;
 
-/// The node's own gRPC services, as its local socket has them.
+/// In-process access to the gRPC services on the node's local socket.
 pub type Services = BoxCloneSyncService<
     http::Request<tonic::body::Body>,
     http::Response<tonic::body::Body>,
     Infallible,
 >;
 
-/// The same services, which take every request as this person's, unless it is somebody's already.
+/// Wraps `services` to attribute each request to `principal`, unless it already has a caller.
 #[must_use]
-pub fn on_behalf_of(person: Arc<Person>, services: Services) -> Services {
+pub fn on_behalf_of(principal: Arc<Person>, services: Services) -> Services {
     BoxCloneSyncService::new(services.map_request(
         move |mut request: http::Request<tonic::body::Body>| {
             request
                 .extensions_mut()
-                .get_or_insert_with(|| ConnectionInfo::local(Arc::clone(&person)));
+                .get_or_insert_with(|| ConnectionInfo::local(Arc::clone(&principal)));
             request
         },
     ))
 }
 
-/// Most objects of one page of a list; a page ends earlier when a message is full.
+/// Maximum number of objects per list page. A page also ends at the message size limit.
 const PAGE_SIZE: u32 = 5_000;
 
-/// What answers requests.
+/// The state shared by all request handlers.
 #[derive(Clone)]
 pub struct Api {
     services: Services,
     containers: Option<Containers>,
-    about: About,
+    info: EngineInfo,
     events: Arc<EventLog>,
     nodes: Option<Arc<dyn Nodes>>,
     placing: Arc<tokio::sync::Mutex<()>>,
-    shared: Arc<SharedAnswers>,
+    cache: Arc<ResponseCache>,
 }
 
-/// What the engine says of itself.
+/// Static information about the engine.
 #[derive(Clone, Debug, Default)]
-pub struct About {
+pub struct EngineInfo {
     /// swarmd's version.
     pub version: String,
-    /// Where it keeps images and containers.
+    /// The directory that holds images and containers.
     pub data_dir: PathBuf,
 }
 
 impl Api {
-    /// Answers with these services, and for these containers. Without any, it serves the cluster only.
+    /// Creates the API. Without `containers`, it serves only swarm requests.
     #[must_use]
-    pub fn new(services: Services, containers: Option<Containers>, about: About) -> Self {
+    pub fn new(services: Services, containers: Option<Containers>, info: EngineInfo) -> Self {
         Self {
             services,
             containers,
-            about,
+            info,
             events: Arc::default(),
             nodes: None,
             placing: Arc::default(),
-            shared: Arc::default(),
+            cache: Arc::default(),
         }
     }
 
-    /// The same, which also reaches the other nodes' API while this node is a manager.
+    /// Adds connections to the other nodes' APIs, which work while this node is a manager.
     #[must_use]
     pub fn with_nodes(self, nodes: Arc<dyn Nodes>) -> Self {
         let nodes = Some(nodes);
         Self { nodes, ..self }
     }
 
-    /// The same for one person. Without `containers`, nothing of this node's own is seen or changed.
-    pub(crate) fn for_person(&self, person: &Arc<Person>, containers: bool) -> Self {
+    /// Returns a copy that acts as `principal`. If `containers` is false, the node's local objects
+    /// can be neither read nor changed.
+    pub(crate) fn for_principal(&self, principal: &Arc<Person>, containers: bool) -> Self {
         let api = self.clone();
         Self {
-            services: on_behalf_of(Arc::clone(person), api.services),
+            services: on_behalf_of(Arc::clone(principal), api.services),
             containers: api.containers.filter(|_| containers),
             ..api
         }
     }
 
-    /// The ways back from a loss, and from a lock.
+    /// Returns a client of the Recovery API, for quorum recovery and unlocking.
     #[must_use]
     pub fn recovery(&self) -> RecoveryClient<Services> {
         RecoveryClient::new(self.services.clone())
     }
 
-    /// The API of the cluster's nodes.
+    /// Returns the connections to the nodes' APIs.
     ///
     /// # Errors
-    /// This engine was started without.
-    pub fn connections(&self) -> Result<&dyn Nodes, Refusal> {
+    /// Fails if [`Api::with_nodes`] was not called.
+    pub fn connections(&self) -> Result<&dyn Nodes, ApiError> {
         let nodes = self.nodes.as_deref();
-        nodes.ok_or_else(|| Refusal::unsupported("this engine does not reach other nodes"))
+        nodes.ok_or_else(|| ApiError::unsupported("this engine cannot connect to other nodes"))
     }
 
-    /// Held while a node is chosen, so that each choice sees the one before it.
+    /// Returns the mutex that serialises placement, so that each decision sees the previous one.
     pub(crate) fn placing(&self) -> &tokio::sync::Mutex<()> {
         &self.placing
     }
 
-    pub(crate) fn shared(&self) -> &SharedAnswers {
-        &self.shared
+    pub(crate) fn cache(&self) -> &ResponseCache {
+        &self.cache
     }
 
-    /// swarmd's version.
+    /// Returns swarmd's version.
     #[must_use]
     pub fn version(&self) -> &str {
-        &self.about.version
+        &self.info.version
     }
 
-    /// The node's containers, images, volumes and bridges.
+    /// Returns the handle for the node's containers, images, volumes and bridges.
     #[must_use]
     pub fn containers(&self) -> Option<&Containers> {
         self.containers.as_ref()
     }
 
-    /// Where swarmd keeps images and containers.
+    /// Returns the directory that holds images and containers.
     #[must_use]
     pub fn data_dir(&self) -> &Path {
-        &self.about.data_dir
+        &self.info.data_dir
     }
 
-    /// The managers' API, if this node is one. Otherwise its calls say why not.
+    /// Returns a client of the Control API. Its calls fail with the reason if this node is not a
+    /// manager.
     #[must_use]
     pub fn control(&self) -> ControlClient<Services> {
         ControlClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// The node itself.
+    /// Returns a client of this node's `NodeLocal` API.
     #[must_use]
     pub fn local(&self) -> NodeLocalClient<Services> {
         NodeLocalClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// What has happened in the cluster, if this node is a manager.
+    /// Returns a client of the Insight API, which only managers serve.
     #[must_use]
     pub fn insight(&self) -> InsightClient<Services> {
         InsightClient::new(self.services.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// What has happened in the cluster lately.
+    /// Returns the log of recent cluster events.
     #[must_use]
     pub fn events(&self) -> &EventLog {
         &self.events
     }
 }
 
-/// A list from its first page to its last.
+/// Defines methods that fetch all pages of a list.
 macro_rules! lists {
     ($($(#[$doc:meta])* $name:ident: $call:ident($request:ty) -> $object:ty;)*) => {
         impl Api {
             $($(#[$doc])*
             ///
             /// # Errors
-            /// This node is no manager, or a filter is no good.
+            /// Fails if this node is not a manager or a filter is invalid.
             pub async fn $name(&self, mut request: $request) -> Result<Vec<$object>, Status> {
                 let mut control = self.control();
                 let mut all = Vec::new();
@@ -220,14 +222,14 @@ macro_rules! lists {
 }
 
 lists! {
-    /// All nodes that the request asks for.
+    /// Lists all nodes that match the request.
     nodes: list_nodes(ListNodesRequest) -> Node;
-    /// All services that the request asks for.
+    /// Lists all services that match the request.
     services: list_services(ListServicesRequest) -> Service;
-    /// All tasks that the request asks for.
+    /// Lists all tasks that match the request.
     tasks: list_tasks(ListTasksRequest) -> Task;
-    /// All networks that the request asks for.
+    /// Lists all networks that match the request.
     networks: list_networks(ListNetworksRequest) -> Network;
-    /// All containers that were made for the whole cluster.
+    /// Lists all containers created through the cluster API.
     cluster_containers: list_cluster_containers(ListClusterContainersRequest) -> ClusterContainer;
 }

@@ -1,4 +1,4 @@
-//! What this node has of its own: people's containers, images, volumes and bridges.
+//! Endpoints for this node's local objects: standalone containers, images, volumes and bridges.
 
 pub mod attach;
 mod changes;
@@ -21,9 +21,9 @@ use swarm_agent::runtime::RuntimeError;
 use swarm_proto::image::ImageRef;
 
 use crate::Api;
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-impl From<ContainerError> for Refusal {
+impl From<ContainerError> for ApiError {
     fn from(error: ContainerError) -> Self {
         let status = match error.kind {
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
@@ -37,7 +37,7 @@ impl From<ContainerError> for Refusal {
     }
 }
 
-impl From<RuntimeError> for Refusal {
+impl From<RuntimeError> for ApiError {
     fn from(error: RuntimeError) -> Self {
         let status = match &error {
             RuntimeError::NoSuchImage { .. }
@@ -55,7 +55,7 @@ impl From<RuntimeError> for Refusal {
     }
 }
 
-/// "nginx" is "nginx:latest", which is what was looked for.
+/// Adds the implied tag for error messages: "nginx" becomes "nginx:latest".
 fn with_tag(image: &str) -> String {
     let tag = ImageRef::parse(image).ok();
     let tag = tag.filter(|_| !image.contains('@'));
@@ -65,14 +65,14 @@ fn with_tag(image: &str) -> String {
     }
 }
 
-/// The node's containers.
+/// Returns the handle for the node's containers.
 ///
 /// # Errors
-/// This process has none: it serves the cluster only.
-pub fn containers(api: &Api) -> Result<&Containers, Refusal> {
+/// Fails with 403 if the API has none, which is the case for callers without the required role.
+pub fn containers(api: &Api) -> Result<&Containers, ApiError> {
     api.containers().ok_or_else(|| {
-        Refusal::new(http::StatusCode::FORBIDDEN,
-            "permission denied: a node's own containers and networks need the role admin; use services and overlay networks",
+        ApiError::new(http::StatusCode::FORBIDDEN,
+            "permission denied: standalone containers and local networks require the admin role; use services and overlay networks",
         )
     })
 }

@@ -1,6 +1,6 @@
-//! The API of the cluster's nodes, as a manager reaches it: connections, and requests on them.
+//! A manager's connections and requests to the APIs of the cluster's nodes.
 //!
-//! Starts a loop for each request, which ends with its answer, or with the connection that the answer has become.
+//! Starts one loop per request, which ends with the response or with the upgraded connection.
 
 use std::io;
 
@@ -16,52 +16,48 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::node_local_client::NodeLocalClient;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use crate::answer::{Refusal, Reply};
-use crate::call::Call;
-use crate::hijack;
-
-/// Both directions of a stream.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+use crate::response::{ApiError, ApiResult};
+use crate::request::ApiRequest;
+use crate::hijack::{self, Io};
 
 /// Connections to the API of the cluster's nodes.
 pub trait Nodes: Send + Sync + 'static {
-    /// A new connection to the API of this node, which speaks HTTP/1.1 on it.
+    /// Opens a new HTTP/1.1 connection to a node's API.
     ///
     /// # Errors
-    /// 404: there is no such node. 501: it runs an older version, which cannot be reached. 503: it does not answer.
-    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Refusal>>;
+    /// Fails with 404 if the node does not exist, 501 if its version is too old to be reached, and
+    /// 503 if it does not respond.
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, ApiError>>;
 }
 
-/// Sends one request to a node, on a connection of its own. The request's URI begins with its path.
+/// Sends one request to a node on a new connection. The request's URI must begin with the path.
 ///
-/// The answer is as the node has it, refusals too. After status 101 the connection is had with [`hyper::upgrade::on`].
-/// Whoever drops the answer ends the connection.
+/// Returns the node's response unchanged, including error statuses. After status 101, use
+/// [`hyper::upgrade::on`] to get the connection. Dropping the response closes the connection.
 ///
 /// # Errors
-/// As for [`Nodes::connect`]; or the connection ends before there is an answer.
-pub async fn ask<B>(
+/// Fails like [`Nodes::connect`], or if the connection closes before the response arrives.
+pub async fn send_request<B>(
     nodes: &dyn Nodes,
     node_id: &str,
     mut request: Request<B>,
-) -> Result<Response<Incoming>, Refusal>
+) -> Result<Response<Incoming>, ApiError>
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let lost = |error: hyper::Error| {
         let message = format!("the connection to node {node_id} has ended: {error}");
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     };
     let connection = TokioIo::new(nodes.connect(node_id).await?);
     let (mut requests, connection) = http1::handshake(connection).await.map_err(lost)?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            // Whoever reads the answer is told.
+            // The reader of the response also gets the error.
             tracing::debug!(%error, "a connection to a node's API has ended");
         }
     });
@@ -70,52 +66,53 @@ where
     requests.send_request(request).await.map_err(lost)
 }
 
-/// The path at which a connection becomes one to the node's own gRPC services.
+/// The path that upgrades a connection to the node's gRPC services.
 pub const GRPC: &str = "/swarm/grpc";
-/// Bytes of one stream that may wait to be read.
+/// HTTP/2 flow control window per stream, in bytes.
 const STREAM_WINDOW: u32 = 64 << 10;
-/// Never the limit: streams that are read one after the other would hold up each other.
+/// The largest possible connection window, so that unread streams cannot block other streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// Requests at once on a connection: one for each log of a service's tasks.
+/// Maximum concurrent requests per connection. Service logs need one per task.
 const STREAMS_MAX: u32 = 16 << 10;
 
-/// The node's own gRPC services, as its local socket has them. The connection ends with the client and what it has asked for.
+/// Connects to a node's `NodeLocal` API. The connection closes once the client and its streams are
+/// dropped.
 ///
 /// # Errors
-/// As for [`ask`].
-pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, Refusal> {
+/// Fails like [`send_request`].
+pub async fn local(nodes: &dyn Nodes, node_id: &str) -> Result<NodeLocalClient<Channel>, ApiError> {
     Ok(NodeLocalClient::new(channel(nodes, node_id).await?).max_decoding_message_size(MESSAGE_MAX))
 }
 
-/// The connection under [`local`], for the node's other services.
+/// Opens the gRPC channel that [`local`] uses, for the node's other services.
 ///
 /// # Errors
-/// As for [`ask`].
-pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Refusal> {
+/// Fails like [`send_request`].
+pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, ApiError> {
     let request = Request::post(GRPC)
         .header(CONNECTION, "Upgrade")
         .header(UPGRADE, "h2c")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| Refusal::internal(error.to_string()))?;
-    let answer = ask(nodes, node_id, request).await?;
-    if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+        .map_err(|error| ApiError::internal(error.to_string()))?;
+    let response = send_request(nodes, node_id, request).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let message = format!(
-            "node {node_id} refuses to be asked: status {}",
-            answer.status()
+            "node {node_id} refused the gRPC upgrade: status {}",
+            response.status()
         );
-        return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message));
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message));
     }
     let lost = |error: &dyn std::error::Error| {
         let message = format!("the connection to node {node_id} has ended: {error}");
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     };
-    let upgraded = hyper::upgrade::on(answer).await;
+    let upgraded = hyper::upgrade::on(response).await;
     let mut connection = Some(upgraded.map_err(|error| lost(&error))?);
     let connector = tower::service_fn(move |_: Uri| {
         let ended = || io::Error::other("the connection has ended");
         std::future::ready(connection.take().ok_or_else(ended))
     });
-    // The name is not used: the connector has the connection already.
+    // The host name is unused: the connector already has the connection.
     let endpoint = Endpoint::from_static("http://node")
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
@@ -123,16 +120,16 @@ pub async fn channel(nodes: &dyn Nodes, node_id: &str) -> Result<Channel, Refusa
     channel.map_err(|error| lost(&error))
 }
 
-/// Answers [`local`]: the connection of the request speaks gRPC from now on.
-pub async fn grpc(call: Call) -> Reply {
-    if call.upgrade.is_none() {
-        return Err(Refusal::bad(
-            "this path needs a connection that is upgraded",
+/// Serves the node's side of [`local`] by upgrading the request's connection to gRPC.
+pub async fn grpc(req: ApiRequest) -> ApiResult {
+    if req.upgrade.is_none() {
+        return Err(ApiError::bad_request(
+            "this endpoint requires a connection upgrade",
         ));
     }
-    let services = call.api.services.clone();
+    let services = req.api.services.clone();
     Ok(hijack::stream(
-        call,
+        req,
         "application/grpc",
         async move |client| {
             let service = service_fn(move |request: Request<Incoming>| {
@@ -144,7 +141,7 @@ pub async fn grpc(call: Call) -> Reply {
                 .serve_connection(TokioIo::new(client), service)
                 .await;
             if let Err(error) = ended {
-                tracing::debug!(%error, "a manager has left");
+                tracing::debug!(%error, "a manager's gRPC connection closed");
             }
         },
     ))

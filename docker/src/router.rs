@@ -1,4 +1,4 @@
-//! Finds the handler of a request. Pure but for the call of the handler.
+//! Matches requests to handlers. Pure, except for calling the handler.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,27 +6,29 @@ use std::pin::Pin;
 use http::Method;
 use swarm_identity::person::Need;
 
-use crate::answer::Reply;
-use crate::call::Call;
+use crate::response::ApiResult;
+use crate::request::ApiRequest;
 
-type Handler = Box<dyn Fn(Call) -> Pin<Box<dyn Future<Output = Reply> + Send>> + Send + Sync>;
+type Handler = Box<dyn Fn(ApiRequest) -> Pin<Box<dyn Future<Output = ApiResult> + Send>> + Send + Sync>;
 
-/// A line of the table of routes.
+/// An entry of the route table.
 pub struct Route {
     method: Method,
-    /// The parts of its path.
+    /// The segments of the path pattern.
     pattern: Vec<&'static str>,
     handler: Handler,
-    /// Its answers only depend on what the managers have.
-    pub(crate) is_shared: bool,
-    /// What a person must have. Unless the table says otherwise: no limits for looking, and the role admin for all else.
+    /// Whether responses depend only on the managers' state and may be cached.
+    pub(crate) is_cached: bool,
+    /// The required permission. By default, safe methods need a role without limits and all others
+    /// need the admin role.
     pub(crate) need: Need,
 }
 
-/// `pattern` has variables: "{id}" is one part of the path, "{name*}" one or more, as for names of images.
-pub fn route<F>(method: Method, pattern: &'static str, handler: fn(Call) -> F) -> Route
+/// Creates a route. In `pattern`, "{id}" matches one path segment and "{name*}" matches one or
+/// more, as in image names.
+pub fn route<F>(method: Method, pattern: &'static str, handler: fn(ApiRequest) -> F) -> Route
 where
-    F: Future<Output = Reply> + Send + 'static,
+    F: Future<Output = ApiResult> + Send + 'static,
 {
     Route {
         need: if method.is_safe() {
@@ -36,19 +38,19 @@ where
         },
         method,
         pattern: parts(pattern),
-        handler: Box::new(move |call| Box::pin(handler(call))),
-        is_shared: false,
+        handler: Box::new(move |req| Box::pin(handler(req))),
+        is_cached: false,
     }
 }
 
-/// A line of the table, by its method.
+/// Defines a route constructor for each HTTP method.
 macro_rules! methods {
     ($($name:ident $method:ident)*) => {
         $(
             /// See [`route`].
-            pub fn $name<F>(pattern: &'static str, handler: fn(Call) -> F) -> Route
+            pub fn $name<F>(pattern: &'static str, handler: fn(ApiRequest) -> F) -> Route
             where
-                F: Future<Output = Reply> + Send + 'static,
+                F: Future<Output = ApiResult> + Send + 'static,
             {
                 route(Method::$method, pattern, handler)
             }
@@ -58,29 +60,29 @@ macro_rules! methods {
 
 methods! { get GET head HEAD post POST put PUT delete DELETE }
 
-/// What a path's variables are.
+/// The names and values of a path's variables.
 pub type Variables = Vec<(&'static str, String)>;
 
 impl Route {
-    /// Its answers only depend on what the managers have: one is for all who ask the same.
+    /// Enables the response cache, for routes that depend only on the managers' state.
     #[must_use]
-    pub fn shared(self) -> Self {
+    pub fn cached(self) -> Self {
         Self {
-            is_shared: true,
+            is_cached: true,
             ..self
         }
     }
 
-    /// It only calls the node's gRPC services, which check the person's rights themselves.
+    /// Leaves authorization to the gRPC services, for handlers that call nothing else.
     #[must_use]
-    pub fn checked_behind(self) -> Self {
+    pub fn authorized_by_grpc(self) -> Self {
         Self {
             need: Need::Read,
             ..self
         }
     }
 
-    /// It reads files or processes, which may hold secrets.
+    /// Requires the admin role, for routes that read files or processes, which may hold secrets.
     #[must_use]
     pub fn for_admins(self) -> Self {
         Self {
@@ -90,12 +92,12 @@ impl Route {
     }
 
     /// Calls the handler.
-    pub fn call(&self, call: Call) -> Pin<Box<dyn Future<Output = Reply> + Send>> {
-        (self.handler)(call)
+    pub fn call(&self, req: ApiRequest) -> Pin<Box<dyn Future<Output = ApiResult> + Send>> {
+        (self.handler)(req)
     }
 }
 
-/// The first route that takes the request, and its variables. `path` is decoded, without the version.
+/// Returns the first matching route and its variables. `path` is decoded and has no version prefix.
 #[must_use]
 pub fn find<'a>(
     routes: &'a [Route],
@@ -126,7 +128,7 @@ fn matched(pattern: &[&'static str], parts: &[&str]) -> Option<Variables> {
         Some(name) => (name, parts.len()),
         None => (name, 1),
     };
-    // The longest name first: "images/a/json/json" is about the image "a/json".
+    // Try the longest match first: "images/a/json/json" refers to the image "a/json".
     (1..=longest.min(parts.len())).rev().find_map(|length| {
         let value = parts[..length].join("/");
         if value.is_empty() {
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_are_one_part_or_several() {
+    fn variables_match_one_segment_or_several() {
         assert_eq!(
             variables("services/create", "services/create"),
             Some(vec![])

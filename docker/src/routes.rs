@@ -1,24 +1,24 @@
-//! What is served: one line for each endpoint. Of two lines that fit, the first counts.
+//! The route tables, with one line per endpoint. The first match wins.
 
 use crate::cluster;
 use crate::node::{
     self, attach, containers, files as archive, images, stats, volume_owners, volumes,
 };
 use crate::router::{Route, delete, get, head, post, put};
-use crate::swarm::{self, absent, events, files, logs, networks, nodes, services, tasks};
+use crate::swarm::{self, unsupported, events, files, logs, networks, nodes, services, tasks};
 use crate::system;
 
-/// What `docker.sock` serves.
+/// Returns the routes of `docker.sock`.
 pub fn of_node() -> Vec<Route> {
-    let own = vec![
-        get("/info", system::info).checked_behind(),
+    let routes = vec![
+        get("/info", system::info).authorized_by_grpc(),
         get("/events", events::stream),
         get("/system/df", system::disk_usage),
-        get("/networks", networks::list).checked_behind(),
-        post("/networks/create", networks::create).checked_behind(),
-        post("/networks/prune", networks::prune),
-        get("/networks/{id}", networks::inspect).checked_behind(),
-        delete("/networks/{id}", networks::remove).checked_behind(),
+        get("/networks", networks::list).authorized_by_grpc(),
+        post("/networks/create", networks::create::create).authorized_by_grpc(),
+        post("/networks/prune", networks::remove::prune),
+        get("/networks/{id}", networks::inspect).authorized_by_grpc(),
+        delete("/networks/{id}", networks::remove::remove).authorized_by_grpc(),
         post("/networks/{id}/connect", node::networks::connect),
         post("/networks/{id}/disconnect", node::networks::disconnect),
         // This node's containers
@@ -51,7 +51,7 @@ pub fn of_node() -> Vec<Route> {
         post("/exec/{id}/start", attach::exec_start),
         post("/exec/{id}/resize", attach::exec_resize),
         get("/exec/{id}/json", attach::exec_inspect),
-        // Its images
+        // This node's images
         get("/images/json", images::list),
         post("/images/create", images::create),
         post("/images/load", images::load),
@@ -64,7 +64,7 @@ pub fn of_node() -> Vec<Route> {
         post("/images/{name*}/tag", images::tag),
         post("/images/{name*}/push", images::push),
         delete("/images/{name*}", images::remove),
-        // Its volumes
+        // This node's volumes
         get("/volumes", volumes::list),
         post("/volumes/create", volumes::create),
         post("/volumes/prune", volumes::prune),
@@ -73,12 +73,12 @@ pub fn of_node() -> Vec<Route> {
         get("/volume-owners", volume_owners::list),
         post("/volumes/{name}/owners", volume_owners::assign),
     ];
-    everywhere().chain(own).collect()
+    common().chain(routes).collect()
 }
 
-/// What `cluster.sock` serves.
+/// Returns the routes of `cluster.sock`.
 pub fn of_cluster() -> Vec<Route> {
-    let own = vec![
+    let routes = vec![
         get("/info", cluster::system::info),
         get("/events", cluster::events::stream),
         get("/system/df", cluster::system::disk_usage),
@@ -89,35 +89,35 @@ pub fn of_cluster() -> Vec<Route> {
         post("/networks/{id*}/disconnect", cluster::networks::connect),
         get("/networks/{id*}", cluster::networks::inspect),
         delete("/networks/{id*}", cluster::networks::remove),
-        // Names of containers may have two parts: "h2/web".
+        // Container names may have two segments: "h2/web".
         get("/containers/json", cluster::containers::list),
         post("/containers/create", cluster::create::create),
         post("/containers/prune", cluster::containers::prune),
         get("/containers/{id*}/json", cluster::containers::inspect),
         post("/containers/{id*}/rename", cluster::containers::rename),
         delete("/containers/{id*}", cluster::containers::remove),
-        post("/containers/{id*}/start", cluster::containers::pass_on),
-        post("/containers/{id*}/stop", cluster::containers::pass_on),
-        post("/containers/{id*}/restart", cluster::containers::pass_on),
-        post("/containers/{id*}/kill", cluster::containers::pass_on),
-        post("/containers/{id*}/pause", cluster::containers::pass_on),
-        post("/containers/{id*}/unpause", cluster::containers::pass_on),
-        post("/containers/{id*}/update", cluster::containers::pass_on),
-        post("/containers/{id*}/wait", cluster::containers::pass_on),
-        post("/containers/{id*}/attach", cluster::containers::pass_on),
-        post("/containers/{id*}/resize", cluster::containers::pass_on),
-        post("/containers/{id*}/exec", cluster::containers::pass_on),
-        get("/containers/{id*}/logs", cluster::containers::pass_on),
-        get("/containers/{id*}/top", cluster::containers::pass_on).for_admins(),
-        get("/containers/{id*}/stats", cluster::containers::pass_on),
-        get("/containers/{id*}/changes", cluster::containers::pass_on),
-        get("/containers/{id*}/export", cluster::containers::pass_on).for_admins(),
-        get("/containers/{id*}/archive", cluster::containers::pass_on).for_admins(),
-        head("/containers/{id*}/archive", cluster::containers::pass_on).for_admins(),
-        put("/containers/{id*}/archive", cluster::containers::pass_on),
-        post("/exec/{id}/start", cluster::containers::pass_process),
-        post("/exec/{id}/resize", cluster::containers::pass_process),
-        get("/exec/{id}/json", cluster::containers::pass_process),
+        post("/containers/{id*}/start", cluster::containers::forward_container),
+        post("/containers/{id*}/stop", cluster::containers::forward_container),
+        post("/containers/{id*}/restart", cluster::containers::forward_container),
+        post("/containers/{id*}/kill", cluster::containers::forward_container),
+        post("/containers/{id*}/pause", cluster::containers::forward_container),
+        post("/containers/{id*}/unpause", cluster::containers::forward_container),
+        post("/containers/{id*}/update", cluster::containers::forward_container),
+        post("/containers/{id*}/wait", cluster::containers::forward_container),
+        post("/containers/{id*}/attach", cluster::containers::forward_container),
+        post("/containers/{id*}/resize", cluster::containers::forward_container),
+        post("/containers/{id*}/exec", cluster::containers::forward_container),
+        get("/containers/{id*}/logs", cluster::containers::forward_container),
+        get("/containers/{id*}/top", cluster::containers::forward_container).for_admins(),
+        get("/containers/{id*}/stats", cluster::containers::forward_container),
+        get("/containers/{id*}/changes", cluster::containers::forward_container),
+        get("/containers/{id*}/export", cluster::containers::forward_container).for_admins(),
+        get("/containers/{id*}/archive", cluster::containers::forward_container).for_admins(),
+        head("/containers/{id*}/archive", cluster::containers::forward_container).for_admins(),
+        put("/containers/{id*}/archive", cluster::containers::forward_container),
+        post("/exec/{id}/start", cluster::containers::forward_exec),
+        post("/exec/{id}/resize", cluster::containers::forward_exec),
+        get("/exec/{id}/json", cluster::containers::forward_exec),
         get("/images/json", cluster::images::list),
         post("/images/create", cluster::images::pull),
         post("/images/load", cluster::images::load),
@@ -136,11 +136,11 @@ pub fn of_cluster() -> Vec<Route> {
         get("/volumes/{name*}", cluster::volumes::inspect),
         delete("/volumes/{name*}", cluster::volumes::remove),
     ];
-    everywhere().chain(own).collect()
+    common().chain(routes).collect()
 }
 
-/// What both serve: the managers answer it, or nobody does.
-fn everywhere() -> impl Iterator<Item = Route> {
+/// Returns the routes common to both sockets: system, swarm and unsupported endpoints.
+fn common() -> impl Iterator<Item = Route> {
     let routes = vec![
         head("/_ping", system::ping),
         get("/_ping", system::ping),
@@ -154,18 +154,18 @@ fn everywhere() -> impl Iterator<Item = Route> {
         post("/swarm/update", swarm::cluster::update),
         get("/swarm/unlockkey", swarm::cluster::unlock_key),
         post("/swarm/unlock", swarm::cluster::unlock),
-        get("/nodes", nodes::list).shared(),
-        get("/nodes/{id}", nodes::inspect).shared(),
+        get("/nodes", nodes::list).cached(),
+        get("/nodes/{id}", nodes::inspect).cached(),
         post("/nodes/{id}/update", nodes::update),
         delete("/nodes/{id}", nodes::remove),
-        get("/services", services::list).shared(),
+        get("/services", services::list).cached(),
         post("/services/create", services::create),
-        get("/services/{id}", services::inspect).shared(),
+        get("/services/{id}", services::inspect).cached(),
         post("/services/{id}/update", services::update),
         delete("/services/{id}", services::remove),
         get("/services/{id}/logs", logs::of_service),
-        get("/tasks", tasks::list).shared(),
-        get("/tasks/{id}", tasks::inspect).shared(),
+        get("/tasks", tasks::list).cached(),
+        get("/tasks/{id}", tasks::inspect).cached(),
         get("/tasks/{id}/logs", logs::of_task),
         get("/configs", files::configs::list),
         post("/configs/create", files::configs::create),
@@ -177,14 +177,14 @@ fn everywhere() -> impl Iterator<Item = Route> {
         get("/secrets/{id}", files::secrets::inspect),
         delete("/secrets/{id}", files::secrets::remove),
         post("/secrets/{id}/update", files::secrets::update),
-        get("/plugins", absent::none),
-        get("/plugins/{name*}/json", absent::no_plugin),
-        post("/plugins/pull", absent::plugin),
-        post("/build", absent::build),
-        post("/build/prune", absent::no_build_cache),
-        post("/session", absent::build),
+        get("/plugins", unsupported::none),
+        get("/plugins/{name*}/json", unsupported::no_plugin),
+        post("/plugins/pull", unsupported::plugin),
+        post("/build", unsupported::build),
+        post("/build/prune", unsupported::no_build_cache),
+        post("/session", unsupported::build),
         post(crate::nodes::GRPC, crate::nodes::grpc),
-        post("/commit", absent::commit),
+        post("/commit", unsupported::commit),
     ];
-    routes.into_iter().map(Route::checked_behind)
+    routes.into_iter().map(Route::authorized_by_grpc)
 }

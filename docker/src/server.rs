@@ -1,4 +1,4 @@
-//! Serves the API on connections: one loop that accepts, one for each connection.
+//! The HTTP server: one accept loop, and one loop per connection.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -22,27 +22,27 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::Api;
-use crate::answer::{Answer, Refusal, Reply};
-use crate::call::{Call, Query, Upload};
-use crate::nodes::Io;
+use crate::response::{ApiResponse, ApiError, ApiResult};
+use crate::request::{ApiRequest, Query, RequestBody};
+use crate::hijack::Io;
 use crate::router::{self, Route};
 use crate::swarm::events;
 use crate::version::{ApiVersion, NEWEST};
-use crate::{routes, shared};
+use crate::{routes, cache};
 
-/// Connections at once; more wait until one ends.
+/// Maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 4096;
-/// From one request to the headers of the next, as Docker's engine has it.
-const HEADERS_WITHIN: Duration = Duration::from_secs(300);
-/// Most bytes of a request's headers: a query of filters may be long.
+/// Timeout for the next request's headers; the same as in dockerd.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum size of a request's headers in bytes. Filter queries can be long.
 const HEADERS_MAX: usize = 1 << 20;
 
 /// The connection of a client.
 pub struct Client {
     stream: Box<dyn Io>,
     gone: Option<BoxFuture<'static, ()>>,
-    /// `None` = a manager, which has checked whom it asks for.
-    person: Option<Arc<Person>>,
+    /// The authenticated user. `None` for a manager, which has already authorized its caller.
+    principal: Option<Arc<Person>>,
 }
 
 impl fmt::Debug for Client {
@@ -52,36 +52,37 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// The same, with the rights and the name of this person.
+    /// Sets the user whose name and permissions apply to this connection.
     #[must_use]
-    pub fn of(self, person: Option<Arc<Person>>) -> Self {
-        Self { person, ..self }
+    pub fn with_principal(self, principal: Option<Arc<Person>>) -> Self {
+        Self { principal, ..self }
     }
 
-    /// One who has said all is taken for gone.
+    /// Creates a client that treats EOF as a disconnect.
     pub fn new(stream: impl Io + 'static) -> Self {
         Self {
             stream: Box::new(stream),
             gone: None,
-            person: None,
+            principal: None,
         }
     }
 
-    /// One who has said all still waits for the answer, until `gone` ends.
-    pub fn with_end(
+    /// Creates a client that may half-close and still read the response. It counts as disconnected
+    /// when `gone` completes.
+    pub fn with_disconnect_signal(
         stream: impl Io + 'static,
         gone: impl Future<Output = ()> + Send + 'static,
     ) -> Self {
         Self {
             stream: Box::new(stream),
             gone: Some(gone.boxed()),
-            person: None,
+            principal: None,
         }
     }
 }
 
-/// Serves one node, and follows the cluster's events, until it is dropped. That ends all connections but those that were
-/// upgraded.
+/// Serves one node's API and follows cluster events. Dropping the future closes all connections
+/// except upgraded ones.
 pub async fn serve(connections: impl Stream<Item = io::Result<Client>>, api: Arc<Api>) {
     tokio::select! {
         () = accept(connections, Arc::clone(&api), routes::of_node().into()) => {}
@@ -89,7 +90,7 @@ pub async fn serve(connections: impl Stream<Item = io::Result<Client>>, api: Arc
     }
 }
 
-/// Serves the whole cluster as one engine, beside [`serve`] with the same `api`.
+/// Serves the whole cluster as one engine. Run it alongside [`serve`] with the same `api`.
 pub async fn serve_cluster(connections: impl Stream<Item = io::Result<Client>>, api: Arc<Api>) {
     accept(connections, api, routes::of_cluster().into()).await;
 }
@@ -99,11 +100,11 @@ async fn accept(
     api: Arc<Api>,
     routes: Arc<[Route]>,
 ) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut served = JoinSet::new();
     let mut connections = pin!(connections);
     loop {
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
         let connection = loop {
@@ -120,29 +121,29 @@ async fn accept(
             Some(Ok(connection)) => {
                 let (api, routes) = (Arc::clone(&api), Arc::clone(&routes));
                 served.spawn(async move {
-                    connected(connection, api, routes).await;
-                    drop(place);
+                    serve_client(connection, api, routes).await;
+                    drop(permit);
                 });
             }
-            Some(Err(error)) => tracing::warn!(%error, "accepting a client of Docker's API"),
+            Some(Err(error)) => tracing::warn!(%error, "cannot accept a Docker API connection"),
             None => return,
         }
     }
 }
 
-async fn connected(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
+async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
     let service = service_fn(move |request| {
-        let (api, routes, person) = (Arc::clone(&api), Arc::clone(&routes), client.person.clone());
-        async move { Ok::<_, Infallible>(answered(request, api, &routes, person).await) }
+        let (api, routes, principal) = (Arc::clone(&api), Arc::clone(&routes), client.principal.clone());
+        async move { Ok::<_, Infallible>(respond(request, api, &routes, principal).await) }
     });
     let serving = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEADERS_WITHIN)
+        .header_read_timeout(HEADERS_TIMEOUT)
         .max_buf_size(HEADERS_MAX)
         .half_close(client.gone.is_some())
         .serve_connection(TokioIo::new(client.stream), service)
         .with_upgrades();
-    // For one who has gone, nothing goes on.
+    // Cancel the request in progress when the client disconnects.
     let gone = client
         .gone
         .unwrap_or_else(|| std::future::pending().boxed());
@@ -151,23 +152,23 @@ async fn connected(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
         () = gone => return,
     };
     if let Err(error) = ended {
-        // Clients go when they have read enough.
+        // Routine: clients disconnect once they have read enough.
         tracing::debug!(%error, "a connection to Docker's API has ended");
     }
 }
 
-async fn answered(
+async fn respond(
     request: Request<Incoming>,
     api: Arc<Api>,
     routes: &[Route],
-    person: Option<Arc<Person>>,
-) -> Answer {
+    principal: Option<Arc<Person>>,
+) -> ApiResponse {
     let version = api.version().to_owned();
-    let mut answer = match handled(request, api, routes, person).await {
-        Ok(answer) => answer,
-        Err(refusal) => refusal.into(),
+    let mut response = match dispatch(request, api, routes, principal).await {
+        Ok(response) => response,
+        Err(error) => error.into(),
     };
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     let mut put = |name: HeaderName, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             headers.insert(name, value);
@@ -177,28 +178,28 @@ async fn answered(
     put(HeaderName::from_static("docker-experimental"), "false");
     put(HeaderName::from_static("ostype"), "linux");
     put(SERVER, &format!("swarm/{version} (linux)"));
-    answer
+    response
 }
 
-async fn handled(
+async fn dispatch(
     mut request: Request<Incoming>,
     api: Arc<Api>,
     routes: &[Route],
-    person: Option<Arc<Person>>,
-) -> Reply {
+    principal: Option<Arc<Person>>,
+) -> ApiResult {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let path = path.into_owned();
     let mut path: &str = path.trim_start_matches('/');
     let mut version = NEWEST;
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
-    if let Some(asked) = ApiVersion::of_path(first)? {
-        (version, path) = (asked, rest);
+    if let Some(requested) = ApiVersion::of_path(first)? {
+        (version, path) = (requested, rest);
     }
     let Some((route, variables)) = router::find(routes, request.method(), path) else {
-        return Err(Refusal::missing("page not found"));
+        return Err(ApiError::not_found("page not found"));
     };
-    let api = match &person {
-        Some(person) => Arc::new(admitted(&api, person, route, request.method(), path)?),
+    let api = match &principal {
+        Some(principal) => Arc::new(authorize(&api, principal, route, request.method(), path)?),
         None => api,
     };
     let asks_upgrade =
@@ -207,7 +208,7 @@ async fn handled(
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let path = path.to_owned();
     let (parts, body) = request.into_parts();
-    let call = Call {
+    let req = ApiRequest {
         api,
         version,
         method: parts.method,
@@ -215,34 +216,34 @@ async fn handled(
         variables,
         query,
         headers: parts.headers,
-        body: Upload::new(body),
+        body: RequestBody::new(body),
         upgrade,
     };
-    match route.is_shared && person.is_none_or(|person| person.has(Need::ReadAll)) {
-        true => shared::answer(route, call).await,
-        false => route.call(call).await,
+    match route.is_cached && principal.is_none_or(|principal| principal.has(Need::ReadAll)) {
+        true => cache::respond(route, req).await,
+        false => route.call(req).await,
     }
 }
 
-/// What answers this request of a person who may make it.
-fn admitted(
+/// Authorizes and audits a request. Returns an `Api` that acts as `principal`.
+fn authorize(
     api: &Api,
-    person: &Arc<Person>,
+    principal: &Arc<Person>,
     route: &Route,
     method: &Method,
     path: &str,
-) -> Result<Api, Refusal> {
+) -> Result<Api, ApiError> {
     let what = format!("{method} /{path}");
-    if let Err(refusal) = person.check(route.need, &what) {
-        person.log(&format!("{what}: refused"));
-        return Err(Refusal::new(StatusCode::FORBIDDEN, refusal));
+    if let Err(reason) = principal.check(route.need, &what) {
+        principal.log(&format!("{what}: refused"));
+        return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
     if !method.is_safe() || route.need == Need::Admin {
-        person.log(&what);
+        principal.log(&what);
     }
-    Ok(api.for_person(
-        person,
-        person.has(if method.is_safe() {
+    Ok(api.for_principal(
+        principal,
+        principal.has(if method.is_safe() {
             Need::ReadAll
         } else {
             Need::Admin

@@ -1,6 +1,6 @@
-//! The cluster: everything that a manager answers.
+//! Swarm-mode endpoints, which are served through the managers' API.
 
-pub mod absent;
+pub mod unsupported;
 pub mod cluster;
 pub mod events;
 pub mod extra;
@@ -21,10 +21,10 @@ use http::HeaderMap;
 use serde::Deserialize;
 use swarm_proto::v1::{NodeAvailability, RegistryAuth};
 
-use crate::answer::Refusal;
-use crate::call::read;
+use crate::response::ApiError;
+use crate::request::read;
 
-/// Clients write it with and without padding.
+/// Base64url with optional padding, since clients differ.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
@@ -38,16 +38,16 @@ struct Credentials {
     identitytoken: String,
 }
 
-/// The credentials that a client sends along for a registry, if there are any in the header.
+/// Reads the registry credentials from the `X-Registry-Auth` header, if there are any.
 ///
 /// # Errors
-/// The header is not what Docker's clients write.
-pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, Refusal> {
+/// Fails if the header is not base64url-encoded JSON.
+pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, ApiError> {
     let Some(header) = headers.get("X-Registry-Auth") else {
         return Ok(None);
     };
-    // Never the value itself: it is a secret.
-    let wrong = || Refusal::bad("invalid X-Registry-Auth header: it must be JSON in base64url");
+    // The error must not include the value, which is a secret.
+    let wrong = || ApiError::bad_request("invalid X-Registry-Auth header: it must be JSON in base64url");
     let value = BASE64.decode(header.as_bytes()).map_err(|_| wrong())?;
     if value.is_empty() {
         return Ok(None);
@@ -62,13 +62,13 @@ pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, Refusa
     Ok((auth != RegistryAuth::default()).then_some(auth))
 }
 
-/// "active", "pause", "drain"; an empty text is active.
-fn availability(text: &str) -> Result<NodeAvailability, Refusal> {
+/// Parses "active", "pause" or "drain". An empty string means active.
+fn availability(text: &str) -> Result<NodeAvailability, ApiError> {
     match text.to_ascii_lowercase().as_str() {
         "" | "active" => Ok(NodeAvailability::Active),
         "pause" => Ok(NodeAvailability::Pause),
         "drain" => Ok(NodeAvailability::Drain),
-        _ => Err(Refusal::bad(format!("invalid Availability: {text:?}"))),
+        _ => Err(ApiError::bad_request(format!("invalid Availability: {text:?}"))),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The engine about itself: version, machine, place in a swarm; and what registries say of images.
+//! System endpoints: ping, version, info, disk usage, registry login and image distribution.
 
 use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, PRAGMA};
@@ -14,8 +14,8 @@ use swarm_proto::v1::{
 };
 
 use crate::Api;
-use crate::answer::{Refusal, Reply, ok, whole};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, ok, full};
+use crate::request::ApiRequest;
 use crate::fields::Fields;
 use crate::node::containers::network_names;
 use crate::node::warnings::log_drivers;
@@ -23,9 +23,9 @@ use crate::node::{self, images, show, volumes};
 use crate::swarm::{cluster, registry_auth};
 use crate::version::{NEWEST, OLDEST};
 
-/// Whether the engine is there, and what it is: most of it is in the headers.
-pub async fn ping(call: Call) -> Reply {
-    let info = info_of(&call.api).await?;
+/// `/_ping`. Describes the engine mostly in response headers.
+pub async fn ping(req: ApiRequest) -> ApiResult {
+    let info = info_of(&req.api).await?;
     let swarm = match (info.state(), info.role()) {
         (LocalState::Inactive, _) => "inactive",
         (LocalState::Pending, _) => "pending",
@@ -34,8 +34,8 @@ pub async fn ping(call: Call) -> Reply {
         (LocalState::Active, NodeRole::Worker) => "active/worker",
         (LocalState::Active, NodeRole::Manager) => "active/manager",
     };
-    let mut answer = whole(StatusCode::OK, "OK");
-    let headers = answer.headers_mut();
+    let mut response = full(StatusCode::OK, "OK");
+    let headers = response.headers_mut();
     let no_cache = HeaderValue::from_static("no-cache, no-store, must-revalidate");
     headers.insert(CACHE_CONTROL, no_cache);
     headers.insert(PRAGMA, HeaderValue::from_static("no-cache"));
@@ -45,19 +45,19 @@ pub async fn ping(call: Call) -> Reply {
         HeaderName::from_static("swarm"),
         HeaderValue::from_static(swarm),
     );
-    // The builder that says at once that there is none.
+    // Version 1 selects the classic builder, which fails at once with a clear error.
     headers.insert(
         HeaderName::from_static("builder-version"),
         HeaderValue::from_static("1"),
     );
-    Ok(answer)
+    Ok(response)
 }
 
-async fn info_of(api: &Api) -> Result<InfoResponse, Refusal> {
+async fn info_of(api: &Api) -> Result<InfoResponse, ApiError> {
     Ok(api.local().info(InfoRequest {}).await?.into_inner())
 }
 
-/// Architecture as Go names it.
+/// Returns the architecture under Go's name for it.
 fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -67,7 +67,7 @@ fn go_architecture() -> &'static str {
     }
 }
 
-/// The kernel's release; empty if it does not say.
+/// Returns the kernel release; empty if it is unavailable.
 fn kernel() -> String {
     uname().map_or_else(
         |_| String::new(),
@@ -76,8 +76,8 @@ fn kernel() -> String {
 }
 
 /// `docker version`
-pub async fn version(call: Call) -> Reply {
-    let version = call.api.version();
+pub async fn version(req: ApiRequest) -> ApiResult {
+    let version = req.api.version();
     let details = json!({
         "ApiVersion": NEWEST.to_string(),
         "Arch": go_architecture(),
@@ -100,7 +100,7 @@ pub async fn version(call: Call) -> Reply {
     }))
 }
 
-/// A value of `/etc/os-release`; empty if it is not there.
+/// Returns a value from `/etc/os-release`; empty if it is absent.
 fn os_release(key: &str) -> String {
     let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let mut lines = text.lines().filter_map(|line| line.split_once('='));
@@ -108,28 +108,28 @@ fn os_release(key: &str) -> String {
     found.map_or_else(String::new, |(_, value)| value.trim_matches('"').to_owned())
 }
 
-/// The same for as long as the machine is: made from its own identifier, which is nobody else's business.
+/// Returns a stable engine ID: a hash of the machine ID, which must stay confidential.
 fn engine_id() -> String {
     docker_id(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default())
 }
 
 /// `docker info`
-pub async fn info(call: Call) -> Reply {
-    ok(&described(&call.api).await?)
+pub async fn info(req: ApiRequest) -> ApiResult {
+    ok(&described(&req.api).await?)
 }
 
-/// The engine, its machine, and its place in a swarm.
+/// Builds the `docker info` response: the engine, its host and its swarm membership.
 ///
 /// # Errors
-/// Its images cannot be read.
-pub async fn described(api: &Api) -> Result<Value, Refusal> {
+/// Fails if the node's info or images cannot be read.
+pub async fn described(api: &Api) -> Result<Value, ApiError> {
     let info = info_of(api).await?;
     let memory = sysinfo().map_or(0, |system| system.ram_total());
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
     let swarm = swarm_info(api, &info).await;
-    let own = api.containers();
-    let containers = own.map_or_else(Vec::new, Containers::list);
+    let handle = api.containers();
+    let containers = handle.map_or_else(Vec::new, Containers::list);
     let count = |chosen: fn(ContainerPhase) -> bool| {
         containers
             .iter()
@@ -138,8 +138,8 @@ pub async fn described(api: &Api) -> Result<Value, Refusal> {
     };
     let paused = count(|phase| phase == ContainerPhase::Paused);
     let running = count(|phase| phase == ContainerPhase::Running);
-    let images = match own {
-        Some(own) => own.images().list().await?.len(),
+    let images = match handle {
+        Some(handle) => handle.images().list().await?.len(),
         None => 0,
     };
     Ok(json!({
@@ -164,7 +164,7 @@ pub async fn described(api: &Api) -> Result<Value, Refusal> {
         "CPUShares": true,
         "CPUSet": true,
         "PidsLimit": true,
-        // Each bridge is told to, whatever is the host's rule for the others.
+        // Forwarding is enabled per bridge, regardless of the host's global setting.
         "IPv4Forwarding": true,
         "Debug": false,
         "NFd": 0,
@@ -194,7 +194,7 @@ pub async fn described(api: &Api) -> Result<Value, Refusal> {
         "ExperimentalBuild": false,
         "ServerVersion": api.version(),
         "Runtimes": {"runc": {"path": "runc"}},
-        // The name that every client knows: what runs containers is built in, or another one.
+        // The name that every client knows, whichever runtime is actually used.
         "DefaultRuntime": "runc",
         "Swarm": swarm,
         "LiveRestoreEnabled": true,
@@ -208,7 +208,7 @@ pub async fn described(api: &Api) -> Result<Value, Refusal> {
     }))
 }
 
-/// The node's place in its swarm. What a manager cannot say now is left out.
+/// Builds the `Swarm` section of `docker info`. Omits fields that the manager cannot supply now.
 async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
     let state = match info.state() {
         LocalState::Inactive => "inactive",
@@ -225,8 +225,8 @@ async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
             .nodes(ListNodesRequest::default())
             .await
             .unwrap_or_default();
-        let answer = api.control().get_cluster(GetClusterRequest {}).await;
-        cluster = answer.ok().map(|answer| answer.into_inner());
+        let response = api.control().get_cluster(GetClusterRequest {}).await;
+        cluster = response.ok().map(|response| response.into_inner());
     }
     let remotes = info.managers.iter().map(|addr| {
         let named = managers.iter().find(|node| {
@@ -252,25 +252,25 @@ async fn swarm_info(api: &Api, info: &InfoResponse) -> Value {
         )
         .some("Nodes", info.node_count)
         .some("Managers", info.manager_count)
-        .maybe("Cluster", cluster.as_ref().map(cluster::shown))
+        .maybe("Cluster", cluster.as_ref().map(cluster::to_json))
         .into()
 }
 
 /// `docker system df`
-pub async fn disk_usage(call: Call) -> Reply {
-    let Some(own) = call.api.containers() else {
+pub async fn disk_usage(req: ApiRequest) -> ApiResult {
+    let Some(handle) = req.api.containers() else {
         return ok(&json!({
             "LayersSize": 0, "Images": [], "Containers": [], "Volumes": [], "BuildCache": [],
         }));
     };
-    let wanted: Vec<&str> = call.query.all("type").collect();
+    let wanted: Vec<&str> = req.query.all("type").collect();
     let wanted = |kind| wanted.is_empty() || wanted.contains(&kind);
-    let names = network_names(&call.api).await?;
+    let names = network_names(&req.api).await?;
     let (mut images, mut containers, mut volumes) = (Vec::new(), Vec::new(), Vec::new());
-    let views = own.list();
+    let views = handle.list();
     let mut layers = 0;
     if wanted("image") {
-        for image in own.images().list().await? {
+        for image in handle.images().list().await? {
             let users = views
                 .iter()
                 .filter(|view| view.container.image_id == image.id);
@@ -280,16 +280,16 @@ pub async fn disk_usage(call: Call) -> Reply {
     }
     if wanted("container") {
         for view in &views {
-            let sizes = own.sizes(&view.docker_id).await.unwrap_or_default();
-            containers.push(show::line(view, &names, Some(sizes), call.api.data_dir()));
+            let sizes = handle.sizes(&view.docker_id).await.unwrap_or_default();
+            containers.push(show::line(view, &names, Some(sizes), req.api.data_dir()));
         }
     }
     if wanted("volume") {
-        for view in own.volumes() {
+        for view in handle.volumes() {
             // As in Docker, -1 stands for a size that is not available.
-            let size = own.volume_size(&view.volume.name).await;
+            let size = handle.volume_size(&view.volume.name).await;
             let size = size.map_or(json!(-1), |bytes| json!(bytes));
-            let mut shown = volumes::shown(&view);
+            let mut shown = volumes::to_json(&view);
             shown["UsageData"] = json!({"Size": size, "RefCount": view.used_by.len()});
             volumes.push(shown);
         }
@@ -312,18 +312,18 @@ struct Login {
     serveraddress: String,
 }
 
-/// `docker login`: the registry says whether it takes the credentials, which clients keep.
-pub async fn auth(mut call: Call) -> Reply {
-    let login: Login = call.json().await?;
+/// `docker login`. Verifies the credentials with the registry; the client stores them.
+pub async fn auth(mut req: ApiRequest) -> ApiResult {
+    let login: Login = req.json().await?;
     let auth = RegistryAuth {
         username: login.username,
         password: login.password,
         identity_token: login.identitytoken,
     };
-    let own = node::containers(&call.api)?;
-    let taken = own.images().login(&login.serveraddress, auth).await?;
+    let handle = node::containers(&req.api)?;
+    let taken = handle.images().login(&login.serveraddress, auth).await?;
     if !taken {
-        return Err(Refusal::new(
+        return Err(ApiError::new(
             StatusCode::UNAUTHORIZED,
             format!(
                 "login attempt to {} failed with status: 401 Unauthorized",
@@ -334,13 +334,13 @@ pub async fn auth(mut call: Call) -> Reply {
     ok(&json!({"IdentityToken": "", "Status": "Login Succeeded"}))
 }
 
-/// What a registry has under an image's name now.
-pub async fn distribution(call: Call) -> Reply {
+/// Returns an image's current digest and platforms from its registry.
+pub async fn distribution(req: ApiRequest) -> ApiResult {
     let request = ResolveImageRequest {
-        image: call.variable("name").to_owned(),
-        auth: registry_auth(&call.headers)?,
+        image: req.variable("name").to_owned(),
+        auth: registry_auth(&req.headers)?,
     };
-    let found = call.api.local().resolve_image(request).await?.into_inner();
+    let found = req.api.local().resolve_image(request).await?.into_inner();
     let digest = found
         .image
         .rsplit_once('@')

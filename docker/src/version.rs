@@ -1,16 +1,17 @@
-//! Versions of the API: which there are, and what is said to clients of others. Pure.
+//! The supported API versions, and the errors for clients outside that range. Pure.
 
 use std::fmt;
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// "1.50"
+/// An API version as (major, minor), such as 1.50.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ApiVersion(pub u32, pub u32);
 
-/// The newest that is served.
+/// The newest supported version.
 pub const NEWEST: ApiVersion = ApiVersion(1, 50);
-/// The oldest that is served, as by Docker 28: some programs always ask for it. Older ones than 1.40 are answered as that.
+/// The oldest supported version, as in Docker 28; some tools always request it. Versions below 1.40
+/// get the responses of 1.40.
 pub const OLDEST: ApiVersion = ApiVersion(1, 24);
 
 impl fmt::Display for ApiVersion {
@@ -20,11 +21,11 @@ impl fmt::Display for ApiVersion {
 }
 
 impl ApiVersion {
-    /// The version that the first part of a path names ("v1.43"), if it names one.
+    /// Parses the first path segment ("v1.43"). Returns `None` if it is not a version.
     ///
     /// # Errors
-    /// It is not served.
-    pub fn of_path(first: &str) -> Result<Option<Self>, Refusal> {
+    /// Fails if the version is not supported.
+    pub fn of_path(first: &str) -> Result<Option<Self>, ApiError> {
         let Some(text) = first.strip_prefix('v') else {
             return Ok(None);
         };
@@ -36,12 +37,12 @@ impl ApiVersion {
         };
         let version = Self(major, minor);
         if version < OLDEST {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "client version {version} is too old. Minimum supported API version is {OLDEST}, please upgrade your client to a newer version"
             )));
         }
         if version > NEWEST {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "client version {version} is too new. Maximum supported API version is {NEWEST}"
             )));
         }
@@ -55,7 +56,7 @@ mod tests {
 
     #[test]
     fn versions_between_the_oldest_and_the_newest_are_served() {
-        let of = |first| ApiVersion::of_path(first).map_err(|refusal| refusal.message);
+        let of = |first| ApiVersion::of_path(first).map_err(|error| error.message);
         assert_eq!(of("v1.24"), Ok(Some(OLDEST)));
         assert_eq!(of("v1.50"), Ok(Some(NEWEST)));
         assert_eq!(of("version"), Ok(None));

@@ -1,4 +1,4 @@
-//! What the managers would do: their own decisions, on a copy of the state. Pure.
+//! `swarm whatif`: runs the real orchestrator and scheduler on a copy of the state. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,36 +14,38 @@ use swarm_proto::v1::{
 };
 use swarm_store::State;
 
-use crate::words;
+use crate::display;
 
-/// Larger clusters are not rehearsed: a manager has better things to do.
+/// Maximum number of tasks simulated, which bounds the load on the manager.
 const TASKS_MAX: u64 = 20_000;
-/// Time that passes in it: an update watches each task for some seconds.
+/// Simulated time. It must cover an update, which monitors each task for some seconds.
 const SPAN: Duration = Duration::from_secs(15 * 60);
-/// Nodes times tasks that are rehearsed to find out whether each node may be lost.
-const EACH_MAX: usize = 100_000;
+/// Maximum product of nodes and tasks for which the loss of each node is simulated.
+const SURVIVAL_CHECK_MAX: usize = 100_000;
+/// Maximum number of nodes, and of tasks per node, named as single points of failure.
+const NAMES_SHOWN: usize = 3;
 
-/// Something that may happen.
+/// A hypothetical change to the cluster.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
-    /// This node (ID) is lost.
+    /// The node with this ID goes down.
     Down(String),
-    /// A node with these resources comes.
+    /// A node with these resources joins.
     Add(Resources),
-    /// A service (ID) gets this image, if any, and so many replicas, if any.
+    /// A service gets a new image, a new replica count, or both.
     Service {
-        /// Which.
+        /// The service's ID.
         id: String,
-        /// Empty = as it is.
+        /// The new image; empty to keep the current one.
         image: String,
-        /// `None` = as it is.
+        /// The new replica count; `None` to keep the current one.
         replicas: Option<u64>,
     },
 }
 
-/// Where the task of a place is, or why it is nowhere.
+/// The node of a slot's task, or the reason why the task has none.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Place {
+struct SlotState {
     task: String,
     name: String,
     node: String,
@@ -51,28 +53,28 @@ struct Place {
     waits: String,
 }
 
-/// By service, and slot or node.
-type Places = BTreeMap<String, BTreeMap<(u64, String), Place>>;
+/// Slot states by service ID, then by slot number or (for global services) node ID.
+type Slots = BTreeMap<String, BTreeMap<(u64, String), SlotState>>;
 
-fn places(state: &State) -> Places {
-    let mut places = Places::new();
+fn slots(state: &State) -> Slots {
+    let mut slots = Slots::new();
     for task in state
         .tasks()
         .filter(|task| is_wanted(task) && task.run == 0)
     {
         let lost = state.node(&task.node_id).is_some_and(|node| is_lost(node));
         let by = if task.slot == 0 { &*task.node_id } else { "" };
-        let of_service = places.entry(task.service_id.clone()).or_default();
-        let place = of_service.entry((task.slot, by.to_owned())).or_default();
+        let of_service = slots.entry(task.service_id.clone()).or_default();
+        let slot = of_service.entry((task.slot, by.to_owned())).or_default();
         let runs = task.state() == TaskState::Running && !lost;
-        // While it is replaced, two have the place.
-        if place.runs && !runs {
+        // During a replacement two tasks share the slot; prefer the running one.
+        if slot.runs && !runs {
             continue;
         }
         let status = task.status.as_ref();
-        *place = Place {
+        *slot = SlotState {
             task: task.id.clone(),
-            name: words::task(state, task),
+            name: display::task(state, task),
             node: task.node_id.clone(),
             runs,
             waits: match (task.node_id.is_empty(), status) {
@@ -81,10 +83,10 @@ fn places(state: &State) -> Places {
             },
         };
     }
-    places
+    slots
 }
 
-/// Why the managers could not decide anything without these nodes; `None` = they could.
+/// Describes how losing the nodes in `lost` would break quorum. Returns `None` if it would not.
 #[must_use]
 pub fn quorum(state: &State, lost: &[&str]) -> Option<String> {
     let managers = state.nodes().filter(|node| node.manager_status.is_some());
@@ -96,35 +98,35 @@ pub fn quorum(state: &State, lost: &[&str]) -> Option<String> {
     let needed = all / 2 + 1;
     (left < needed && all > 0).then(|| {
         format!(
-            "{left} of {} would be left, and {needed} are needed: nothing could be changed, and no task would be moved",
-            words::count(all, "manager")
+            "{left} of {} would be left, and quorum needs {needed}: no changes would be possible, and no task would be rescheduled",
+            display::count(all, "manager")
         )
     })
 }
 
-/// What would become of the tasks.
+/// Simulates `changes` and reports their effect on tasks.
 ///
 /// # Errors
-/// The cluster is too large to be rehearsed, or refuses the change.
+/// Fails if there are too many tasks to simulate, or if the store rejects a change.
 pub fn forecast(
     state: &State,
     now: Duration,
     changes: &[Change],
 ) -> Result<ForecastResponse, String> {
-    let asked = changes.iter().map(|change| match change {
+    let added = changes.iter().map(|change| match change {
         Change::Service { replicas, .. } => replicas.unwrap_or_default(),
         _ => 0,
     });
-    let tasks = asked.fold(state.tasks().count() as u64, u64::saturating_add);
+    let tasks = added.fold(state.tasks().count() as u64, u64::saturating_add);
     if tasks > TASKS_MAX {
         return Err(format!(
-            "this would be {tasks} tasks: more than {TASKS_MAX} are not rehearsed"
+            "cannot simulate {tasks} tasks: whatif simulates at most {TASKS_MAX}"
         ));
     }
     let mut rehearsal = Rehearsal::new(state.clone(), now);
-    // What is under way anyway.
+    // Finish work that is already in progress, so that it does not count as an effect.
     rehearsal.settle_for(SPAN, &without_trouble)?;
-    let before = places(rehearsal.state());
+    let before = slots(rehearsal.state());
     let lost = changes.iter().filter_map(|change| match change {
         Change::Down(id) => Some(id.as_str()),
         _ => None,
@@ -139,12 +141,12 @@ pub fn forecast(
     }
     let after = rehearsal.state();
     Ok(ForecastResponse {
-        services: compare(after, &before, &places(after)),
+        services: compare(after, &before, &slots(after)),
         quorum: quorum.unwrap_or_default(),
     })
 }
 
-fn compare(state: &State, before: &Places, after: &Places) -> Vec<ServiceForecast> {
+fn compare(state: &State, before: &Slots, after: &Slots) -> Vec<ServiceForecast> {
     let none = BTreeMap::new();
     let mut services = Vec::new();
     for service in state.services() {
@@ -152,7 +154,7 @@ fn compare(state: &State, before: &Places, after: &Places) -> Vec<ServiceForecas
         let new = after.get(&service.id).unwrap_or(&none);
         let host = |id: &str| match id {
             "" => String::new(),
-            id => words::host(state, id).to_owned(),
+            id => display::host(state, id).to_owned(),
         };
         let mut tasks = Vec::new();
         for (key, now) in new {
@@ -171,7 +173,7 @@ fn compare(state: &State, before: &Places, after: &Places) -> Vec<ServiceForecas
                 },
                 waits: match (now.runs, now.waits.as_str()) {
                     (true, _) => String::new(),
-                    (false, "") => "its node is lost".to_owned(),
+                    (false, "") => "its node is down".to_owned(),
                     (false, waits) => waits.to_owned(),
                 },
             });
@@ -185,8 +187,8 @@ fn compare(state: &State, before: &Places, after: &Places) -> Vec<ServiceForecas
                 });
             }
         }
-        let running = |places: &BTreeMap<(u64, String), Place>| {
-            places.values().filter(|place| place.runs).count() as u64
+        let running = |slots: &BTreeMap<(u64, String), SlotState>| {
+            slots.values().filter(|slot| slot.runs).count() as u64
         };
         if !tasks.is_empty() {
             services.push(ServiceForecast {
@@ -240,13 +242,13 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
             image,
             replicas,
         } => {
-            let service = state.service(id).ok_or("the service is gone")?;
+            let service = state.service(id).ok_or("the service no longer exists")?;
             let mut changed = Service::clone(service);
             let spec = changed.spec.get_or_insert_default();
             if let Some(replicas) = replicas {
                 let mode = spec.mode.and_then(|mode| mode.mode);
                 if !matches!(mode, None | Some(Mode::Replicated(_))) {
-                    return Err(format!("service {} has no replicas", service.name()));
+                    return Err(format!("service {} is not a replicated service", service.name()));
                 }
                 spec.mode = Some(ServiceMode {
                     mode: Some(Mode::Replicated(ReplicatedMode {
@@ -264,7 +266,8 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
     })
 }
 
-/// Whether any one node may be lost, and everything that runs now runs again by itself; or why not.
+/// Checks that quorum holds and all running tasks recover after the loss of any one node. The error
+/// gives the reason why not.
 pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
     let ready: Vec<_> = state.nodes().filter(|node| !is_lost(node)).collect();
     if ready.len() < 2 {
@@ -278,7 +281,7 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
                     "{} is the only manager: `swarm node promote` two others",
                     node.hostname()
                 ),
-                2 => "two managers need each other: `swarm node promote` a third one".to_owned(),
+                2 => "with two managers, losing either breaks quorum: `swarm node promote` a third one".to_owned(),
                 _ => format!(
                     "without {} the managers would lose their quorum",
                     node.hostname()
@@ -287,9 +290,9 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
         }
     }
     let tasks = state.tasks().count();
-    if tasks * ready.len() > EACH_MAX {
+    if tasks * ready.len() > SURVIVAL_CHECK_MAX {
         return Err(format!(
-            "{tasks} tasks on {} nodes are too many to try each: ask `swarm whatif --down NODE`",
+            "{tasks} tasks on {} nodes are too many to simulate for every node: use `swarm whatif --down NODE`",
             ready.len()
         ));
     }
@@ -298,19 +301,41 @@ pub fn survives_any_node(state: &State, now: Duration) -> Result<(), String> {
         let mut tasks = state.tasks_on_node(&node.id);
         !drained && tasks.any(|task: &std::sync::Arc<Task>| is_wanted(task))
     };
+    let mut reasons = Vec::new();
     for node in ready.iter().filter(holds) {
-        let answer = forecast(state, now, &[Change::Down(node.id.clone())])?;
-        let mut tasks = answer.services.iter().flat_map(|service| &service.tasks);
-        if let Some(stuck) = tasks.find(|task| !task.waits.is_empty() && !task.from.is_empty()) {
-            return Err(format!(
-                "without {} {} would wait: {}",
-                node.hostname(),
-                stuck.name,
-                stuck.waits
-            ));
-        }
+        let result = forecast(state, now, &[Change::Down(node.id.clone())])?;
+        let tasks = result.services.iter().flat_map(|service| &service.tasks);
+        let stuck: Vec<&TaskForecast> = tasks
+            .filter(|task| !task.waits.is_empty() && !task.from.is_empty())
+            .collect();
+        reasons.extend(single_point_of_failure(node.hostname(), &stuck));
     }
-    Ok(())
+    match reasons.is_empty() {
+        true => Ok(()),
+        false => Err(display::short_list(&reasons, NAMES_SHOWN)),
+    }
+}
+
+/// Describes why the `stuck` tasks would not recover from the loss of `host`. Returns `None` if
+/// there are none.
+fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String> {
+    // The scheduler's message for these suggests removing the node, which is still healthy here.
+    let (pinned, others): (Vec<&TaskForecast>, Vec<&TaskForecast>) = stuck
+        .iter()
+        .copied()
+        .partition(|task| task.waits.contains("its volumes are on"));
+    let names = |tasks: &[&TaskForecast]| {
+        let names: Vec<String> = tasks.iter().map(|task| task.name.clone()).collect();
+        display::short_list(&names, NAMES_SHOWN)
+    };
+    let mut causes = Vec::new();
+    if !pinned.is_empty() {
+        causes.push(format!("volumes of {}", names(&pinned)));
+    }
+    if let Some(first) = others.first() {
+        causes.push(format!("{} could not move: {}", names(&others), first.waits));
+    }
+    (!causes.is_empty()).then(|| format!("{host} is a single point of failure ({})", causes.join("; ")))
 }
 
 #[cfg(test)]
@@ -332,7 +357,8 @@ mod tests {
         node
     }
 
-    /// A cluster of three nodes with 4 GiB each, and a service "web" that reserves so much for each replica.
+    /// Builds three nodes with 4 GiB each and a service "web" that reserves `reserved` bytes per
+    /// replica.
     fn running(replicas: u64, reserved: i64) -> State {
         let mut web = service("web", "web", &[]);
         let spec = web.spec.as_mut().unwrap();
@@ -358,12 +384,12 @@ mod tests {
     }
 
     #[test]
-    fn tasks_of_a_lost_node_go_elsewhere_or_say_why_not() {
+    fn tasks_of_a_lost_node_are_rescheduled_or_report_why_not() {
         let state = running(3, 2 << 30);
         let down = [Change::Down("h2".to_owned())];
-        let told = forecast(&state, NOW, &down).unwrap();
-        let [web] = &told.services[..] else {
-            panic!("{told:?}")
+        let result = forecast(&state, NOW, &down).unwrap();
+        let [web] = &result.services[..] else {
+            panic!("{result:?}")
         };
         assert_eq!((web.running_before, web.running_after), (3, 3));
         let [moved] = &web.tasks[..] else {
@@ -373,50 +399,66 @@ mod tests {
         assert!(["h1", "h3"].contains(&moved.to.as_str()), "{moved:?}");
 
         let state = running(3, 3 << 30);
-        let told = forecast(&state, NOW, &down).unwrap();
-        let stuck = &told.services[0].tasks[0];
+        let result = forecast(&state, NOW, &down).unwrap();
+        let stuck = &result.services[0].tasks[0];
         assert!(
             stuck.waits.contains("insufficient memory on 2 nodes"),
             "{stuck:?}"
         );
-        // What is only asked changes nothing.
+        // A forecast does not modify the state.
         assert!(state.tasks().all(|task| task.state() == TaskState::Running));
     }
 
     #[test]
-    fn new_nodes_take_what_waits_and_more_replicas_find_their_nodes() {
+    fn new_nodes_take_pending_tasks_and_added_replicas() {
         let state = running(4, 3 << 30);
         let new = Change::Add(Resources {
             nano_cpus: 4_000_000_000,
             memory_bytes: 8 << 30,
         });
-        let told = forecast(&state, NOW, std::slice::from_ref(&new)).unwrap();
-        assert_eq!(told.services[0].tasks[0].to, "new-1");
+        let result = forecast(&state, NOW, std::slice::from_ref(&new)).unwrap();
+        assert_eq!(result.services[0].tasks[0].to, "new-1");
         let more = Change::Service {
             id: "web".to_owned(),
             image: String::new(),
             replicas: Some(5),
         };
-        let told = forecast(&state, NOW, &[new, more]).unwrap();
+        let result = forecast(&state, NOW, &[new, more]).unwrap();
         assert_eq!(
             (
-                told.services[0].running_before,
-                told.services[0].running_after
+                result.services[0].running_before,
+                result.services[0].running_after
             ),
             (3, 5)
         );
     }
 
     #[test]
-    fn another_image_replaces_each_task() {
+    fn a_single_point_of_failure_is_named_without_advice_to_remove_it() {
+        let task = |name: &str, waits: &str| TaskForecast {
+            name: name.to_owned(),
+            waits: waits.to_owned(),
+            ..TaskForecast::default()
+        };
+        let db = task("db.1", "its volumes are on h4: `swarm node rm --force h4`");
+        let web = task("web.2", "no suitable node");
+        assert_eq!(single_point_of_failure("h4", &[]), None);
+        assert_eq!(
+            single_point_of_failure("h4", &[&db, &web]).unwrap(),
+            "h4 is a single point of failure (volumes of db.1; web.2 could not move: no suitable node)"
+        );
+    }
+
+    #[test]
+    fn a_new_image_replaces_every_task() {
         let state = running(3, 0);
         let change = Change::Service {
             id: "web".to_owned(),
             image: "web:2".to_owned(),
             replicas: None,
         };
-        let told = forecast(&state, NOW, &[change]).unwrap();
-        assert_eq!(told.services[0].tasks.len(), 3);
-        assert_eq!(told.services[0].running_after, 3);
+        let result = forecast(&state, NOW, &[change]).unwrap();
+        assert_eq!(result.services[0].tasks.len(), 3);
+        assert_eq!(result.services[0].running_after, 3);
     }
 }

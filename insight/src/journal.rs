@@ -1,8 +1,8 @@
-//! What has happened: every change of every object, on this manager's disk, for about a week.
+//! The journal: about a week of changes to all objects, stored on this manager's disk.
 //!
-//! [`entry`] says what a change means to people, [`file`] keeps it, sealed as the raft log is. One loop
-//! ([`Journal::keep`]) follows the store; when it is too slow for a flood it tells what was different afterwards.
-//! Nothing depends on the journal: a disk that refuses leaves a gap.
+//! [`entry`] describes each change for users, and [`file`] stores it, encrypted like the Raft log.
+//! One loop ([`Journal::follow`]) watches the store; if it falls behind during a burst, it records
+//! only the net difference. Nothing depends on the journal, so a disk error only leaves a gap.
 
 pub mod entry;
 mod file;
@@ -25,19 +25,20 @@ use tokio_util::sync::CancellationToken;
 
 use self::file::Files;
 
-/// Bytes that all files together may have.
+/// Maximum total size of the journal files in bytes.
 pub const BYTES_MAX: u64 = 200 << 20;
-/// Entries wait for others so long, and are written together. Longer: a crash loses more. Shorter: they take more room.
-const TOGETHER: Duration = Duration::from_secs(2);
-/// So many are written at once.
+/// How long entries are batched before a write. A longer delay loses more in a crash; a shorter one
+/// takes more disk space.
+const BATCH_DELAY: Duration = Duration::from_secs(2);
+/// Number of pending entries that triggers an immediate write.
 const ENTRIES_MAX: usize = 4096;
-/// The journal works for one part of the time and rests for so many: a flood of changes is the managers' first.
-const REST: u32 = 3;
+/// Ratio of idle time to work time, so that the manager has priority during a burst of changes.
+const IDLE_RATIO: u32 = 3;
 
 /// The journal of one manager.
 #[derive(Clone, Debug)]
 pub struct Journal {
-    /// What is not written yet. Locked after the files.
+    /// Entries that are not written yet. Lock order: `files`, then `pending`.
     pending: Arc<Mutex<JournalPage>>,
     files: Arc<tokio::sync::Mutex<Files>>,
     threads: Threads,
@@ -45,10 +46,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens or makes the one in `dir`.
+    /// Opens the journal in `dir`, creating it if needed.
     ///
     /// # Errors
-    /// The directory cannot be made or read.
+    /// Fails if the directory cannot be created or read.
     pub async fn open(
         disk: Arc<dyn Disk>,
         threads: Threads,
@@ -67,11 +68,11 @@ impl Journal {
         })
     }
 
-    /// Hands out all pages that may have something from `since` on, oldest first, until `take` has enough and says false.
-    /// Returns the index of the log up to which the journal goes.
+    /// Passes each page that may hold entries from `since` onwards to `take`, oldest first, until
+    /// `take` returns false. Returns the last Raft index that the journal covers.
     ///
     /// # Errors
-    /// The disk refuses. What is damaged is left out.
+    /// Fails on a disk error. Damaged pages are skipped.
     pub async fn read(
         &self,
         since: Duration,
@@ -82,7 +83,7 @@ impl Journal {
             let pending = self.pending.lock();
             let written = files.last_index();
             let index = |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-            // What is being written is in both.
+            // Entries that are being written appear both on disk and in `pending`.
             let rest = pending
                 .entries
                 .iter()
@@ -104,7 +105,7 @@ impl Journal {
         read.map_err(io::Error::other)?
     }
 
-    /// How many tasks of each service have failed since this journal was opened.
+    /// Returns the number of failed tasks per service since the journal was opened.
     #[must_use]
     pub fn failures(&self) -> BTreeMap<String, u64> {
         self.failures.lock().clone()
@@ -122,8 +123,8 @@ impl Journal {
         }
     }
 
-    /// Follows the store until it is cancelled.
-    pub async fn keep(self, store: Arc<Store>, clock: Clock, cancel: CancellationToken) {
+    /// Records the store's changes until cancelled.
+    pub async fn follow(self, store: Arc<Store>, clock: Clock, cancel: CancellationToken) {
         let mut known = store.state();
         let last = self.files.lock().await.last_index();
         let mut watch = match store.watch_from(last) {
@@ -159,7 +160,7 @@ impl Journal {
                 }
                 Err(WatchError::Closed) => return,
             };
-            due.get_or_insert(begun + TOGETHER);
+            due.get_or_insert(begun + BATCH_DELAY);
             for change in changes {
                 let entries: Vec<JournalEntry> = entry::entries(&change, clock()).collect();
                 self.count(&entries, &change.state);
@@ -173,7 +174,7 @@ impl Journal {
                     self.write().await;
                 }
             }
-            let rest = begun.elapsed() * REST;
+            let rest = begun.elapsed() * IDLE_RATIO;
             tokio::select! {
                 () = tokio::time::sleep(rest) => {}
                 () = cancel.cancelled() => {}
@@ -181,7 +182,8 @@ impl Journal {
         }
     }
 
-    /// Writes what is pending. If the disk refuses it is lost, and the next page says so.
+    /// Writes the pending entries. On a disk error they are dropped, and the next page is marked as
+    /// following a gap.
     async fn write(&self) {
         let page = self.pending.lock().clone();
         if page.entries.is_empty() {
@@ -195,12 +197,12 @@ impl Journal {
         pending.entries.drain(..count);
         pending.after_gap = written.is_err();
         if let Err(error) = written {
-            tracing::warn!(%error, "what has happened is not written to the journal");
+            tracing::warn!(%error, "cannot write events to the journal; they are dropped");
         }
     }
 }
 
-/// When it was, since the Unix epoch.
+/// Returns an entry's time since the Unix epoch.
 #[must_use]
 pub fn time_of(entry: &JournalEntry) -> Duration {
     let at = entry.event.as_ref().and_then(|event| event.at.as_ref());

@@ -1,16 +1,17 @@
-//! Explains a cluster to people: why something is as it is, what needs attention, what would happen, what has happened.
+//! Cluster diagnosis: the logic behind `swarm why`, `status`, `whatif`, `events` and `net check`.
 //!
-//! Decides nothing and writes nothing but its [`journal`]. The functions in [`why`], [`report`] and [`forecast`] are pure;
-//! [`InsightService`] asks the managers and the nodes, and answers the `Insight` API. What it stands on is a [`Place`].
+//! Makes no decisions and writes only its [`journal`]. The functions in [`why`], [`report`] and
+//! [`forecast`] are pure. [`InsightService`] implements the `Insight` API, and queries managers and
+//! nodes through [`ClusterAccess`].
 
-pub mod figures;
+pub mod metrics;
 pub mod forecast;
 pub mod journal;
 mod paths;
 pub mod report;
 mod service;
 pub mod why;
-mod words;
+mod display;
 
 use std::sync::Arc;
 
@@ -19,41 +20,41 @@ use swarm_store::Consensus;
 use tonic::Status;
 
 use crate::journal::Journal;
-pub use crate::service::{InsightService, ask_hosts};
+pub use crate::service::{InsightService, query_hosts};
 
-/// The manager that is asked.
-pub struct Ground {
-    /// Its raft group.
+/// The parts of the local manager that a query reads.
+pub struct QueryContext {
+    /// The manager's Raft group.
     pub consensus: Arc<dyn Consensus>,
-    /// What has happened, as far as it knows.
+    /// The manager's event journal, if it has one.
     pub journal: Option<Journal>,
 }
 
-/// Where the service runs, and how it reaches the nodes.
+/// Access to the local manager and to the cluster's nodes.
 #[async_trait::async_trait]
-pub trait Place: Send + Sync + 'static {
-    /// The manager of this node.
+pub trait ClusterAccess: Send + Sync + 'static {
+    /// Returns the Raft group and journal of this node's manager.
     ///
     /// # Errors
-    /// It is none now; the status says what to do.
-    async fn ground(&self) -> Result<Ground, Status>;
+    /// Fails if this node is not a running manager; the status tells the user what to do.
+    async fn context(&self) -> Result<QueryContext, Status>;
 
-    /// What a node says of itself.
+    /// Fetches a node's `Info`.
     ///
     /// # Errors
-    /// It does not answer; a sentence.
+    /// Fails with a readable message if the node does not respond.
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String>;
 
-    /// Has a node check its networks, and try these connections.
+    /// Runs a node's network checks, including the test connections in `trials`.
     ///
     /// # Errors
-    /// It does not answer; a sentence.
+    /// Fails with a readable message if the node does not respond.
     async fn check(&self, node_id: &str, trials: Vec<Trial>) -> Result<CheckNodeResponse, String>;
 
-    /// The last lines that a task has written, also one that has ended.
+    /// Fetches the last `count` log lines of a running or ended task.
     ///
     /// # Errors
-    /// They are not to be had; a sentence.
+    /// Fails with a readable message if the log is unavailable.
     async fn last_lines(
         &self,
         node_id: &str,
@@ -61,6 +62,6 @@ pub trait Place: Send + Sync + 'static {
         count: u64,
     ) -> Result<Vec<String>, String>;
 
-    /// Whether somebody listens at host:port.
-    async fn answers(&self, addr: &str) -> bool;
+    /// Returns whether `addr` (host:port) accepts TCP connections.
+    async fn is_reachable(&self, addr: &str) -> bool;
 }

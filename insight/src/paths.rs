@@ -1,4 +1,4 @@
-//! Which connections `swarm net check` tries, and what the answers of both ends say together. Pure.
+//! Plans the test connections of `swarm net check` and combines the results from both ends. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,36 +11,36 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::Status;
 
-use crate::{why, words};
+use crate::{why, display};
 
-/// Pairs of tasks in one check.
+/// Maximum number of task pairs in one check.
 const PAIRS_MAX: usize = 64;
 
-/// One task calls another.
+/// A test connection from one task to another.
 struct Pair<'a> {
     from: &'a Task,
     to: &'a Task,
     network: &'a Network,
-    /// What the network's policy says, if it has one.
+    /// The verdict of the network's policy, if it has one.
     policy: Option<Hop>,
-    /// Place of its trial among those of the caller's node.
+    /// Index of this pair's trial in the source node's list of trials.
     trial: usize,
 }
 
-/// What is to be checked.
+/// The nodes and connections to check.
 #[derive(Default)]
 pub struct Plan<'a> {
-    /// The nodes to ask, and what each is to try.
+    /// The trials to run, by node ID.
     pub nodes: BTreeMap<String, Vec<Trial>>,
-    /// None: whole nodes are checked.
+    /// Empty if whole nodes are checked.
     pairs: Vec<Pair<'a>>,
     untried: usize,
 }
 
-/// What each node has answered, or why it has not.
-pub type Answers = BTreeMap<String, Result<CheckNodeResponse, String>>;
+/// Each node's response or error, by node ID.
+pub type NodeResults = BTreeMap<String, Result<CheckNodeResponse, String>>;
 
-/// Whether a hop is worth telling: that a node which is down does not answer is no news.
+/// Returns whether a hop should be reported. Hops to nodes that are down are expected to fail.
 pub fn matters(state: &State, hop: &Hop) -> bool {
     hop.peer_id.is_empty() || state.node(&hop.peer_id).is_some_and(|node| !is_lost(node))
 }
@@ -51,14 +51,14 @@ fn service_name(task: &Task) -> &str {
         .map_or("", |named| &named.name)
 }
 
-/// The tasks of this name that serve.
-fn serving<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Status> {
+/// Returns the running tasks that match a service or task name.
+fn running_tasks<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Status> {
     let mut tasks: Vec<&Task> = match why::resolve(state, ObjectKind::Unspecified, name) {
         Ok((ObjectKind::Service, id)) => state.tasks_of_service(&id).map(AsRef::as_ref).collect(),
         Ok((ObjectKind::Task, id)) => state.task(&id).into_iter().map(AsRef::as_ref).collect(),
         _ => {
             return Err(Status::not_found(format!(
-                "no service or task is called {name:?}"
+                "no service or task is named {name:?}"
             )));
         }
     };
@@ -68,23 +68,23 @@ fn serving<'a>(state: &'a State, name: &str) -> Result<Vec<&'a Task>, Status> {
     tasks.sort_by_key(|task| task.slot);
     match tasks.is_empty() {
         true => Err(Status::failed_precondition(format!(
-            "no task of {name} runs: `swarm why {name}` says why"
+            "no task of {name} is running: see `swarm why {name}`"
         ))),
         false => Ok(tasks),
     }
 }
 
-/// The first network of the caller on which it finds the other, as the name server goes.
-fn shared<'a>(state: &'a State, from: &Task, to: &Task) -> Option<&'a Network> {
-    let places = from.networks.iter().filter(|place| {
-        !place.ingress
+/// Returns the first network on which `from` can reach `to`, in the order that DNS uses.
+fn shared_network<'a>(state: &'a State, from: &Task, to: &Task) -> Option<&'a Network> {
+    let attachments = from.networks.iter().filter(|attachment| {
+        !attachment.ingress
             && to
                 .networks
                 .iter()
-                .any(|other| other.network_id == place.network_id)
+                .any(|other| other.network_id == attachment.network_id)
     });
-    let mut networks = places
-        .filter_map(|place| state.network(&place.network_id))
+    let mut networks = attachments
+        .filter_map(|attachment| state.network(&attachment.network_id))
         .map(AsRef::as_ref);
     networks.find(|network| network.kind() != Driver::Bridge || from.node_id == to.node_id)
 }
@@ -113,10 +113,11 @@ fn policy(network: &Network, from: &str, to: &str, port: u16) -> Option<Hop> {
 }
 
 impl<'a> Plan<'a> {
-    /// For a request.
+    /// Plans the checks for a request.
     ///
     /// # Errors
-    /// What it names is not there, does not run, or shares no network.
+    /// Fails if a named service or task does not exist or is not running, or if the two share no
+    /// network.
     pub fn new(state: &'a State, request: &CheckNetworksRequest) -> Result<Self, Status> {
         let mut plan = Self::default();
         if request.from.is_empty() && request.to.is_empty() {
@@ -128,9 +129,9 @@ impl<'a> Plan<'a> {
             return Ok(plan);
         }
         let port = u16::try_from(request.port)
-            .map_err(|_| Status::invalid_argument("ports are 1 to 65535"))?;
-        let (callers, called) = (serving(state, &request.from)?, serving(state, &request.to)?);
-        // Every task has its turn before any has its second.
+            .map_err(|_| Status::invalid_argument("the port must be between 1 and 65535"))?;
+        let (callers, called) = (running_tasks(state, &request.from)?, running_tasks(state, &request.to)?);
+        // Order the pairs so that every task is tested once before any is tested twice.
         let count = callers.len() * called.len();
         let longer = callers.len().max(called.len());
         let pairs = (0..count).map(|at| match callers.len() == longer {
@@ -143,7 +144,7 @@ impl<'a> Plan<'a> {
                 called[at % longer],
             ),
         });
-        let mut pairs = pairs.filter_map(|(from, to)| Some((from, to, shared(state, from, to)?)));
+        let mut pairs = pairs.filter_map(|(from, to)| Some((from, to, shared_network(state, from, to)?)));
         for (from, to, network) in pairs.by_ref().take(PAIRS_MAX) {
             plan.add(state, from, to, network, port);
         }
@@ -166,12 +167,12 @@ impl<'a> Plan<'a> {
         port: u16,
     ) {
         let bare = |addr: &String| without_prefix(addr).to_owned();
-        let places = to
+        let attachments = to
             .networks
             .iter()
-            .filter(|place| place.network_id == network.id);
-        let addrs: Vec<String> = places
-            .flat_map(|place| &place.addresses)
+            .filter(|attachment| attachment.network_id == network.id);
+        let addrs: Vec<String> = attachments
+            .flat_map(|attachment| &attachment.addresses)
             .map(bare)
             .collect();
         let endpoint = state
@@ -207,17 +208,17 @@ impl<'a> Plan<'a> {
         });
     }
 
-    /// Puts the answers together.
-    pub fn conclude(&self, state: &State, answers: &Answers) -> CheckNetworksResponse {
+    /// Combines the nodes' responses into the result of the check.
+    pub fn conclude(&self, state: &State, results: &NodeResults) -> CheckNetworksResponse {
         let mut paths: Vec<CheckedPath> = self
             .pairs
             .iter()
-            .map(|pair| pair.conclude(state, answers))
+            .map(|pair| pair.conclude(state, results))
             .collect();
         if self.pairs.is_empty() {
             paths.extend(self.nodes.keys().map(|node| CheckedPath {
-                title: format!("node {}", words::host(state, node)),
-                hops: [told(state, answers, node, None), problems(state, node)].concat(),
+                title: format!("node {}", display::host(state, node)),
+                hops: [reported_hops(state, results, node, None), problems(state, node)].concat(),
             }));
         }
         paths.sort_by(|a, b| a.title.cmp(&b.title));
@@ -229,10 +230,10 @@ impl<'a> Plan<'a> {
             .iter()
             .map(|pair| service_name(pair.to))
             .collect();
-        let denials = answers
+        let denials = results
             .values()
             .flatten()
-            .flat_map(|answer| &answer.denials);
+            .flat_map(|response| &response.denials);
         let denials =
             denials.filter(|denial| called.is_empty() || called.contains(denial.to.as_str()));
         CheckNetworksResponse {
@@ -243,9 +244,9 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// What stands in the way on a node's host, such as another program's firewall.
+/// Returns a node's host problems, such as another program's firewall, as broken hops.
 fn problems(state: &State, node: &str) -> Vec<Hop> {
-    let host = words::host(state, node);
+    let host = display::host(state, node);
     let known = state.node(node).and_then(|node| node.description.as_ref());
     let all = known.into_iter().flat_map(|known| &known.problems);
     all.map(|problem| Hop {
@@ -255,16 +256,16 @@ fn problems(state: &State, node: &str) -> Vec<Hop> {
     .collect()
 }
 
-/// What a node says of itself, and of one of its trials.
-fn told(state: &State, answers: &Answers, node: &str, trial: Option<usize>) -> Vec<Hop> {
-    let host = words::host(state, node);
-    let hops = match &answers[node] {
-        Ok(answer) => {
+/// Returns the hops that a node reported for itself and, optionally, for one of its trials.
+fn reported_hops(state: &State, results: &NodeResults, node: &str, trial: Option<usize>) -> Vec<Hop> {
+    let host = display::host(state, node);
+    let hops = match &results[node] {
+        Ok(response) => {
             let tried = trial
-                .and_then(|at| answer.trials.get(at))
+                .and_then(|at| response.trials.get(at))
                 .into_iter()
                 .flat_map(|path| &path.hops);
-            answer
+            response
                 .hops
                 .iter()
                 .chain(tried)
@@ -273,7 +274,7 @@ fn told(state: &State, answers: &Answers, node: &str, trial: Option<usize>) -> V
                 .collect()
         }
         Err(reason) => vec![HopKind::Table.broken(
-            format!("the node cannot be asked: {reason}"),
+            format!("cannot query the node: {reason}"),
             format!("`swarm why node {host}`"),
         )],
     };
@@ -286,16 +287,16 @@ fn told(state: &State, answers: &Answers, node: &str, trial: Option<usize>) -> V
 }
 
 impl Pair<'_> {
-    fn conclude(&self, state: &State, answers: &Answers) -> CheckedPath {
+    fn conclude(&self, state: &State, results: &NodeResults) -> CheckedPath {
         let Self {
             from, to, network, ..
         } = self;
-        let mut hops = told(state, answers, &from.node_id, Some(self.trial));
+        let mut hops = reported_hops(state, results, &from.node_id, Some(self.trial));
         let crosses = from.node_id != to.node_id;
         if crosses {
-            // The called side needs no names.
+            // DNS on the destination node is irrelevant.
             hops.extend(
-                told(state, answers, &to.node_id, None)
+                reported_hops(state, results, &to.node_id, None)
                     .into_iter()
                     .filter(|hop| hop.kind() != HopKind::Name),
             );
@@ -305,7 +306,7 @@ impl Pair<'_> {
                 && ["", &from.id, &to.id].contains(&hop.task_id.as_str())
                 && ["", &from.node_id, &to.node_id].contains(&hop.peer_id.as_str())
         });
-        // Nodes tell of these only when they are not well.
+        // Nodes report these hops only when they are faulty, so add the healthy ones here.
         if hops.iter().all(|hop| hop.kind() != HopKind::Table) {
             let is_plain = crosses && !network.is(NetworkSpec::is_encrypted);
             let is_sound = hops.iter().all(|hop| {
@@ -316,7 +317,7 @@ impl Pair<'_> {
             });
             hops.extend(is_sound.then(|| {
                 HopKind::Forwarding.well(
-                    "links, addresses, routes and entries are as the table says, at both ends",
+                    "links, addresses, routes and forwarding entries match the endpoint table at both ends",
                 )
             }));
             hops.extend(is_plain.then(|| HopKind::Encryption.well("none")));
@@ -326,9 +327,9 @@ impl Pair<'_> {
             let name = if task.slot == 0 {
                 service_name(task).to_owned()
             } else {
-                words::task(state, task)
+                display::task(state, task)
             };
-            format!("{name} on {}", words::host(state, &task.node_id))
+            format!("{name} on {}", display::host(state, &task.node_id))
         };
         CheckedPath {
             title: format!("{} → {}, network {}", end(from), end(to), network.name()),

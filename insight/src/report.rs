@@ -1,4 +1,4 @@
-//! What somebody should look at. Nearly empty when all is well. Pure.
+//! `swarm status`: findings that need an operator's attention. A healthy cluster has none. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,69 +13,70 @@ use swarm_proto::v1::{
 };
 use swarm_store::{Member, is_older_than};
 
-use crate::why::{self, Place, View, standing};
-use crate::words::{self, span};
+use crate::why::{self, Replica, View, service_health};
+use crate::display::{self, format_duration};
 
-/// Of a disk, or of a network's addresses: so many hundredths in use are told,
-const FULL: u128 = 80;
-/// and so many are an error.
-const NO_ROOM: u128 = 95;
-/// Clocks that are right differ by less.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(2);
-/// A certificate with less than this part of its life left should have been renewed.
+/// Usage of a disk or address pool, in percent, at which a warning is reported.
+const WARNING_PERCENT: u128 = 80;
+/// Disk usage, in percent, at which an error is reported.
+const ERROR_PERCENT: u128 = 95;
+/// Largest clock skew that is not reported.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
+/// Fraction of a node certificate's lifetime remaining at which renewal is overdue.
 const OVERDUE: f64 = 0.15;
-/// People need so long to make new ones.
-const PEOPLE_NEED: Duration = Duration::from_secs(14 * 24 * 3600);
-/// And so long for a new root.
-const ROOT_NEEDS: Duration = Duration::from_secs(90 * 24 * 3600);
+/// How long before expiry a client certificate is reported.
+const CLIENT_CERT_NOTICE: Duration = Duration::from_secs(14 * 24 * 3600);
+/// How long before expiry the root certificate is reported.
+const ROOT_CERT_NOTICE: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// By the ID of the node.
+/// Each node's facts, or the error from querying it, by node ID.
 pub type Hosts = BTreeMap<String, Result<HostFacts, String>>;
 
-/// What is known beside the state.
+/// Information from outside the replicated state.
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// The raft group, as the leader hears it.
+    /// The Raft members, with their reachability as seen by the leader.
     pub members: Vec<Member>,
-    /// Who leads.
+    /// The current leader.
     pub leader: Option<NodeId>,
-    /// What each node says of itself, by ID; or why it does not.
+    /// The result of querying each node.
     pub hosts: Hosts,
-    /// Why nothing can be decided; empty if that is not so.
+    /// The reason why the managers cannot commit changes; empty if they can.
     pub outdated: String,
 }
 
-/// What a node says of itself.
+/// Information that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HostFacts {
-    /// How far its clock is from ours, either way, less what the question took.
-    pub clock_off: Duration,
-    /// Its clock is ahead of ours.
+    /// Absolute skew between the node's clock and the local one, less the request's duration.
+    pub clock_skew: Duration,
+    /// Whether the node's clock is ahead of the local one.
     pub clock_ahead: bool,
-    /// When its certificate ends, since the Unix epoch.
-    pub certificate_ends: Option<Duration>,
-    /// What it writes to.
+    /// Expiry of the node's certificate, since the Unix epoch.
+    pub certificate_expiry: Option<Duration>,
+    /// Usage of the disks that the node writes to.
     pub disks: Vec<DiskUse>,
-    /// What the checks of its networks have found.
+    /// Faults found by the node's network checks.
     pub network_faults: Vec<Hop>,
-    /// Why its last scheduled backup was not written.
+    /// The error of the last scheduled backup; empty if there was none.
     pub backup_error: String,
 }
 
 impl HostFacts {
-    /// From an answer that came between these times of our clock.
+    /// Builds the facts from a response, given the local times at which the request was sent and
+    /// the response was received.
     #[must_use]
-    pub fn of(info: InfoResponse, asked: Duration, answered: Duration) -> Self {
+    pub fn of(info: InfoResponse, sent: Duration, received: Duration) -> Self {
         let theirs = info.now.as_ref().map(since_epoch);
         let (off, ahead) = match theirs {
-            Some(theirs) if theirs > answered => (theirs - answered, true),
-            Some(theirs) => (asked.saturating_sub(theirs), false),
+            Some(theirs) if theirs > received => (theirs - received, true),
+            Some(theirs) => (sent.saturating_sub(theirs), false),
             None => (Duration::ZERO, false),
         };
         Self {
-            clock_off: off,
+            clock_skew: off,
             clock_ahead: ahead,
-            certificate_ends: info.certificate_expires.as_ref().map(since_epoch),
+            certificate_expiry: info.certificate_expires.as_ref().map(since_epoch),
             disks: info.disks,
             network_faults: info.network_faults,
             backup_error: info.backup_error,
@@ -83,12 +84,12 @@ impl HostFacts {
     }
 }
 
-/// Collects what is found.
+/// A collector of findings.
 #[derive(Default)]
-struct Found(Vec<Finding>);
+struct Findings(Vec<Finding>);
 
-impl Found {
-    fn tell(
+impl Findings {
+    fn add(
         &mut self,
         severity: Severity,
         subject: String,
@@ -104,13 +105,13 @@ impl Found {
     }
 }
 
-/// All that is to be said now. Whether any one node may be lost is put in by the caller: it takes longer.
+/// Builds the status report. The caller fills in `survives_any_node`, which is slower to compute.
 #[must_use]
 pub fn report(view: &View<'_>, facts: &Facts) -> Report {
     let state = view.state;
-    let mut found = Found::default();
+    let mut found = Findings::default();
     if !facts.outdated.is_empty() {
-        found.tell(
+        found.add(
             Severity::Error,
             "managers".to_owned(),
             &facts.outdated,
@@ -139,13 +140,13 @@ pub fn report(view: &View<'_>, facts: &Facts) -> Report {
         nodes: number(state.nodes().count()),
         services: number(state.services().count()),
         tasks_running: number(running),
-        leader: leader.map_or_else(String::new, |id| words::host(state, id).to_owned()),
+        leader: leader.map_or_else(String::new, |id| display::host(state, id).to_owned()),
         outdated: facts.outdated.clone(),
         ..Report::default()
     }
 }
 
-fn managers(view: &View<'_>, facts: &Facts, found: &mut Found) {
+fn managers(view: &View<'_>, facts: &Facts, found: &mut Findings) {
     if !facts.outdated.is_empty() {
         return;
     }
@@ -155,14 +156,14 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Found) {
         let spare = left.saturating_sub(voters.len() / 2 + 1);
         let text = match spare {
             0 => {
-                "the leader does not reach it: if one more is lost, nothing can be changed any more"
+                "unreachable from the leader: losing one more manager would break quorum"
                     .to_owned()
             }
-            spare => format!("the leader does not reach it: {spare} more may be lost"),
+            spare => format!("unreachable from the leader: quorum survives losing {spare} more"),
         };
-        let name = words::host(view.state, &member.node_id);
+        let name = display::host(view.state, &member.node_id);
         let subject = format!("manager {name}");
-        found.tell(
+        found.add(
             Severity::Error,
             subject,
             text,
@@ -171,11 +172,11 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Found) {
     }
 }
 
-/// Recoveries, rotations and backups that wait for somebody.
-fn operations(view: &View<'_>, facts: &Facts, found: &mut Found) {
+/// Reports recoveries, root rotations and backups that need an operator's action.
+fn operations(view: &View<'_>, facts: &Facts, found: &mut Findings) {
     let state = view.state;
     if state.is_gathering() {
-        found.tell(
+        found.add(
             Severity::Error,
             "swarm".to_owned(),
             swarm_manager::adoption::GATHERING,
@@ -188,54 +189,54 @@ fn operations(view: &View<'_>, facts: &Facts, found: &mut Found) {
     for node in state.nodes() {
         let subject = || format!("node {}", node.hostname());
         if next.is_some_and(|next| node.roots()[0] != next.digest) {
-            found.tell(
+            found.add(
                 Severity::Warning,
                 subject(),
-                "the rotation of the root waits for it",
-                "if it is gone for good: `swarm node rm`",
+                "the root CA rotation is waiting for this node",
+                "if the node is permanently lost: `swarm node rm`",
             );
         }
         if let Some(Ok(host)) = facts.hosts.get(&node.id)
             && !host.backup_error.is_empty()
         {
-            found.tell(
+            found.add(
                 Severity::Error,
                 subject(),
-                format!("no backup is written: {}", host.backup_error),
+                format!("scheduled backup failed: {}", host.backup_error),
                 "",
             );
         }
     }
 }
 
-/// Returns how many tasks run.
-fn services(view: &View<'_>, found: &mut Found) -> usize {
+/// Reports unhealthy services. Returns the total number of running tasks.
+fn services(view: &View<'_>, found: &mut Findings) -> usize {
     let mut all = 0;
     for service in view.state.services() {
         let subject = format!("service {}", service.name());
-        let standing = standing(view, service);
-        all += standing.running;
+        let health = service_health(view, service);
+        all += health.running;
         let why = format!("`swarm why service {}`", service.name());
         if let Some(reason) = &service.reason {
-            found.tell(Severity::Error, subject.clone(), &reason.message, &why);
+            found.add(Severity::Error, subject.clone(), &reason.message, &why);
         }
-        if let Some(Place {
-            name: task, now, ..
-        }) = standing.worst()
+        if let Some(Replica {
+            name: task, state: current_state, ..
+        }) = health.worst()
         {
-            let severity = match now.runs {
-                _ if now.passes() => Severity::Note,
+            let severity = match current_state.runs {
+                _ if current_state.is_transient() => Severity::Note,
                 true => Severity::Warning,
                 false => Severity::Error,
             };
             let text = format!(
-                "{} of {} run; {task}: {}",
-                standing.running, standing.wanted, now.brief
+                "{} of {} running; {task}: {}",
+                health.running, health.wanted, current_state.brief
             );
-            found.tell(severity, subject.clone(), text, &why);
+            found.add(severity, subject.clone(), text, &why);
         }
         for closed in why::closed_ports(view, service) {
-            found.tell(
+            found.add(
                 Severity::Warning,
                 subject.clone(),
                 closed,
@@ -243,17 +244,17 @@ fn services(view: &View<'_>, found: &mut Found) -> usize {
             );
         }
         if let Some(stopped) = why::stopped(view, service) {
-            let severity = match stopped.taken_back {
+            let severity = match stopped.rolled_back {
                 true => Severity::Note,
                 false => Severity::Warning,
             };
-            found.tell(severity, subject, stopped.text, &why);
+            found.add(severity, subject, stopped.text, &why);
         }
     }
     all
 }
 
-fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
+fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
     let levels = view
         .state
         .nodes()
@@ -266,7 +267,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
         if is_lost(node) {
             let text = format!("down: {}", why::why_down(node));
             let advice = why::advice_for("node-down", "", "").replace("NODE", name);
-            found.tell(Severity::Error, subject, text, advice);
+            found.add(Severity::Error, subject, text, advice);
             continue;
         }
         let availability = match availability(node) {
@@ -276,30 +277,30 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
         };
         if !availability.is_empty() {
             let advice =
-                format!("`swarm node update --availability active {name}` when its work is done");
-            found.tell(Severity::Note, subject.clone(), availability, advice);
+                format!("`swarm node update --availability active {name}` when maintenance is finished");
+            found.add(Severity::Note, subject.clone(), availability, advice);
         }
         for problem in &known.problems {
-            found.tell(Severity::Warning, subject.clone(), problem, "");
+            found.add(Severity::Warning, subject.clone(), problem, "");
         }
         if is_older_than(&known, newest) {
             let text = format!("runs an older swarmd ({})", known.engine_version);
-            found.tell(
+            found.add(
                 Severity::Note,
                 subject.clone(),
                 text,
-                "upgrade it: what is new waits for it",
+                "upgrade it: new features are unavailable until all nodes support them",
             );
         }
         match facts.hosts.get(&node.id) {
             Some(Ok(host)) => hosts(view, &subject, host, found),
             Some(Err(reason)) => {
-                let text = format!("does not answer questions: {reason}");
-                found.tell(
+                let text = format!("unreachable: {reason}");
+                found.add(
                     Severity::Warning,
                     subject,
                     text,
-                    "is swarmd running there? Its log says more",
+                    "check that swarmd is running on that node, and read its log",
                 );
             }
             None => {}
@@ -308,7 +309,7 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Found) {
 }
 
 /// Reports nodes that joined with the same hostname. Constraints ignore case.
-fn shared_hostnames(view: &View<'_>, found: &mut Found) {
+fn shared_hostnames(view: &View<'_>, found: &mut Findings) {
     let mut by_name: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for node in view.state.nodes() {
         let ids = by_name.entry(node.hostname().to_lowercase()).or_default();
@@ -320,7 +321,7 @@ fn shared_hostnames(view: &View<'_>, found: &mut Found) {
             ids.len(),
             ids.join(", ")
         );
-        found.tell(
+        found.add(
             Severity::Warning,
             format!("node {name}"),
             text,
@@ -329,7 +330,7 @@ fn shared_hostnames(view: &View<'_>, found: &mut Found) {
     }
 }
 
-fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Found) {
+fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Findings) {
     let subject = || subject.to_owned();
     for fault in host
         .network_faults
@@ -341,37 +342,37 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Found) {
         } else {
             Severity::Note
         };
-        found.tell(severity, subject(), &fault.text, &fault.advice);
+        found.add(severity, subject(), &fault.text, &fault.advice);
     }
-    if host.clock_off > CLOCKS_DIFFER {
+    if host.clock_skew > CLOCK_SKEW_MAX {
         let way = if host.clock_ahead {
             "ahead of"
         } else {
             "behind"
         };
-        let text = format!("its clock is {} {way} this manager's", span(host.clock_off));
-        found.tell(
+        let text = format!("its clock is {} {way} this manager's", format_duration(host.clock_skew));
+        found.add(
             Severity::Warning,
             subject(),
             text,
-            "let a time service (chrony, systemd-timesyncd) set both",
+            "synchronise both clocks with NTP (chrony, systemd-timesyncd)",
         );
     }
     for disk in &host.disks {
         let used = u128::from(disk.total_bytes.saturating_sub(disk.free_bytes)) * 100;
         let share = used.checked_div(disk.total_bytes.into()).unwrap_or(0);
-        if share >= FULL {
-            let severity = if share >= NO_ROOM {
+        if share >= WARNING_PERCENT {
+            let severity = if share >= ERROR_PERCENT {
                 Severity::Error
             } else {
                 Severity::Warning
             };
             let text = format!("the disk with {} is {share} % full", disk.path);
-            found.tell(
+            found.add(
                 severity,
                 subject(),
                 text,
-                "`docker image prune -a` there frees images that nothing uses",
+                "`docker image prune -a` on that node removes unused images",
             );
         }
     }
@@ -383,30 +384,30 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Found) {
         cluster.and_then(|spec| spec.node_cert_expiry.as_ref()),
         NODE_CERT_LIFE,
     );
-    if let Some(ends) = host.certificate_ends {
+    if let Some(ends) = host.certificate_expiry {
         let left = ends.saturating_sub(view.now);
         if left < life.mul_f64(OVERDUE) {
             let text = match left.is_zero() {
-                true => "its certificate has ended".to_owned(),
+                true => "its certificate has expired".to_owned(),
                 false => format!(
-                    "its certificate ends in {}, and should have been renewed",
-                    span(left)
+                    "its certificate expires in {}, and should have been renewed",
+                    format_duration(left)
                 ),
             };
-            found.tell(
+            found.add(
                 Severity::Error,
                 subject(),
                 text,
-                "swarmd's log there says why it gets no new one",
+                "see swarmd's log on that node for the renewal error",
             );
         }
     }
 }
 
-fn networks(view: &View<'_>, found: &mut Found) {
+fn networks(view: &View<'_>, found: &mut Findings) {
     for network in view.state.networks().filter(|network| !network.removing) {
         if let Some((text, advice)) = why::overlap(view, network) {
-            found.tell(
+            found.add(
                 Severity::Warning,
                 format!("network {}", network.name()),
                 text,
@@ -428,25 +429,25 @@ fn networks(view: &View<'_>, found: &mut Found) {
                 .services_on_network(&network.id)
                 .any(|service| service.name().eq_ignore_ascii_case(name))
             {
-                let text = format!("its policy names {name}, and no such service is on it");
-                found.tell(
+                let text = format!("its policy names {name}, but no such service is attached");
+                found.add(
                     Severity::Note,
                     format!("network {}", network.name()),
                     text,
-                    "`swarm net check` lists what is refused",
+                    "`swarm net check` lists denied connections",
                 );
             }
         }
         let (used, all) = view.state.address_usage(&network.id);
         let share = (used * 100).checked_div(all).unwrap_or(0);
-        if share >= FULL {
+        if share >= WARNING_PERCENT {
             let severity = if used >= all {
                 Severity::Error
             } else {
                 Severity::Warning
             };
             let text = format!("{used} of its {all} addresses are in use");
-            found.tell(
+            found.add(
                 severity,
                 format!("network {}", network.name()),
                 text,
@@ -456,7 +457,7 @@ fn networks(view: &View<'_>, found: &mut Found) {
     }
 }
 
-fn certificates(view: &View<'_>, found: &mut Found) {
+fn certificates(view: &View<'_>, found: &mut Findings) {
     let Some(cluster) = view.state.cluster() else {
         return;
     };
@@ -466,16 +467,16 @@ fn certificates(view: &View<'_>, found: &mut Found) {
             .as_ref()
             .map_or(Duration::ZERO, since_epoch);
         let left = ends.saturating_sub(view.now);
-        if left < PEOPLE_NEED {
+        if left < CLIENT_CERT_NOTICE {
             let text = match left.is_zero() {
-                true => "has ended".to_owned(),
-                false => format!("ends in {}", span(left)),
+                true => "has expired".to_owned(),
+                false => format!("expires in {}", format_duration(left)),
             };
             let advice = format!(
                 "`swarm cert revoke {0}`, then `swarm cert create {0}`",
                 certificate.name
             );
-            found.tell(
+            found.add(
                 Severity::Warning,
                 format!("certificate of {}", certificate.name),
                 text,
@@ -491,9 +492,9 @@ fn certificates(view: &View<'_>, found: &mut Found) {
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let left = ends.saturating_sub(view.now);
-        if left < ROOT_NEEDS {
-            let text = format!("ends in {}: then no node trusts another", span(left));
-            found.tell(Severity::Error, "root certificate".to_owned(), text, "");
+        if left < ROOT_CERT_NOTICE {
+            let text = format!("expires in {}, after which nodes cannot authenticate each other", format_duration(left));
+            found.add(Severity::Error, "root certificate".to_owned(), text, "");
         }
     }
 }
@@ -522,7 +523,7 @@ mod tests {
             described("joining", 0, ""),
         ]);
         let state = State::default().apply(1, &made).unwrap().state;
-        let mut found = Found::default();
+        let mut found = Findings::default();
         nodes(
             &View::new(&state, Duration::ZERO),
             &Facts::default(),

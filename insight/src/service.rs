@@ -1,4 +1,5 @@
-//! The `Insight` API: asks for what the pure parts need, within a bound, and tells what they say.
+//! The `Insight` gRPC service: gathers input from managers and nodes, with timeouts, and runs the
+//! pure functions on it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,91 +23,91 @@ use crate::journal::{entry, past};
 use crate::paths::Plan;
 use crate::report::{Facts, HostFacts, Hosts, report};
 use crate::why::{self, Explained, View};
-use crate::{Ground, Place, words};
+use crate::{QueryContext, ClusterAccess, display};
 
-/// For the leader. After that the answer goes by what this manager knows.
-const LEADER_MAX: Duration = Duration::from_secs(2);
-/// For one node or manager.
-const NODE_MAX: Duration = Duration::from_secs(2);
-/// For a node to check its networks: each probe that is lost is waited for.
-const CHECK_MAX: Duration = Duration::from_secs(20);
-/// Nodes that are asked at the same time.
-const NODES_AT_ONCE: usize = 64;
-/// Lines of a program's output that are told.
+/// Timeout for reaching the leader. After it, responses use this manager's local state.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for querying one node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a node's network checks, which wait for every lost probe.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of nodes queried concurrently.
+const CONCURRENCY_MAX: usize = 64;
+/// Number of log lines included in an explanation.
 const LINES: u64 = 5;
-/// Characters of such a line.
+/// Maximum number of characters per included log line.
 const LINE_MAX: usize = 200;
-/// Events of one message.
+/// Maximum number of events per message.
 const EVENTS_MAX: usize = 1000;
-/// Events of the past in one answer.
+/// Maximum number of past events in one response.
 const PAST_MAX: usize = 200_000;
 
-/// Answers for the manager of one node.
+/// The `Insight` service of one manager.
 pub struct InsightService<P> {
-    place: Arc<P>,
+    access: Arc<P>,
     clock: Clock,
 }
 
-/// What an answer goes by.
-struct Seen {
-    ground: Ground,
+/// The view of the cluster that a response is based on.
+struct Snapshot {
+    context: QueryContext,
     state: Arc<State>,
     members: Vec<Member>,
-    /// Why the managers cannot decide anything; empty if they can.
+    /// The reason why the managers cannot commit changes; empty if they can.
     outdated: String,
 }
 
-impl<P: Place> InsightService<P> {
-    /// By this clock.
+impl<P: ClusterAccess> InsightService<P> {
+    /// Creates the service.
     #[must_use]
-    pub fn new(place: P, clock: Clock) -> Self {
+    pub fn new(access: P, clock: Clock) -> Self {
         Self {
-            place: Arc::new(place),
+            access: Arc::new(access),
             clock,
         }
     }
 
-    async fn look(&self) -> Result<Seen, Status> {
-        let ground = self.place.ground().await?;
-        let consensus = &ground.consensus;
-        if let Ok(Ok(state)) = timeout(LEADER_MAX, consensus.read()).await
-            && let Ok(Ok(members)) = timeout(LEADER_MAX, consensus.members_heard()).await
+    async fn snapshot(&self) -> Result<Snapshot, Status> {
+        let context = self.access.context().await?;
+        let consensus = &context.consensus;
+        if let Ok(Ok(state)) = timeout(LEADER_TIMEOUT, consensus.read()).await
+            && let Ok(Ok(members)) = timeout(LEADER_TIMEOUT, consensus.members_heard()).await
         {
-            return Ok(Seen {
+            return Ok(Snapshot {
                 state,
                 members,
                 outdated: String::new(),
-                ground,
+                context,
             });
         }
         let state = consensus.store().state();
         let mut members = consensus.members();
-        let asked = members
+        let queries = members
             .iter()
-            .map(|member| self.place.answers(&member.addr));
-        let answers = futures::future::join_all(asked).await;
-        for (member, answers) in members.iter_mut().zip(answers) {
-            member.reachable = answers;
+            .map(|member| self.access.is_reachable(&member.addr));
+        let results = futures::future::join_all(queries).await;
+        for (member, reachable) in members.iter_mut().zip(results) {
+            member.reachable = reachable;
         }
         let outdated = without_leader(&state, &members);
-        Ok(Seen {
+        Ok(Snapshot {
             state,
             members,
             outdated,
-            ground,
+            context,
         })
     }
 
-    /// Puts the last lines of the program that has failed into the explanation.
+    /// Adds the failed task's last log lines to the explanation.
     async fn add_lines(&self, explained: &mut Explained) {
-        let Some(said) = &explained.said else { return };
-        let asked = self.place.last_lines(&said.node_id, &said.task_id, LINES);
-        let lines = match timeout(NODE_MAX, asked).await {
+        let Some(log_source) = &explained.log_source else { return };
+        let queries = self.access.last_lines(&log_source.node_id, &log_source.task_id, LINES);
+        let lines = match timeout(NODE_TIMEOUT, queries).await {
             Ok(Ok(lines)) => lines,
-            // It may be gone with its node: the rest is told all the same.
+            // The log may be unavailable if its node is down; the rest is still useful.
             Ok(Err(_)) | Err(_) => return,
         };
-        if let Some(part) = explained.explanation.parts.get_mut(said.part) {
+        if let Some(part) = explained.explanation.parts.get_mut(log_source.part) {
             let cut = |line: String| {
                 let line: String = line.trim_end().chars().take(LINE_MAX).collect();
                 format!("| {line}")
@@ -115,79 +116,95 @@ impl<P: Place> InsightService<P> {
         }
     }
 
-    async fn facts(&self, seen: &Seen) -> Facts {
-        let leadership = seen.ground.consensus.leadership().borrow().clone();
+    async fn facts(&self, snapshot: &Snapshot) -> Facts {
+        let leadership = snapshot.context.consensus.leadership().borrow().clone();
         Facts {
-            members: seen.members.clone(),
+            members: snapshot.members.clone(),
             leader: leadership.leader.map(|leader| leader.node_id),
-            hosts: ask_hosts(&*self.place, &seen.state, &self.clock).await,
-            outdated: seen.outdated.clone(),
+            hosts: query_hosts(&*self.access, &snapshot.state, &self.clock).await,
+            outdated: snapshot.outdated.clone(),
         }
     }
 }
 
-/// What each node that is not down says of itself, for [`Facts::hosts`].
-pub async fn ask_hosts(place: &dyn Place, state: &State, clock: &Clock) -> Hosts {
+/// Queries every node that is not down, for [`Facts::hosts`].
+pub async fn query_hosts(access: &dyn ClusterAccess, state: &State, clock: &Clock) -> Hosts {
     let ready = state
         .nodes()
         .filter(|node| !swarm_manager::orchestrator::view::is_lost(node));
     let ready: Vec<String> = ready.map(|node| node.id.clone()).collect();
-    let asked = stream::iter(ready).map(|id| async move {
+    let queries = stream::iter(ready).map(|id| async move {
         let begun = clock();
-        let answer = match timeout(NODE_MAX, place.info(&id)).await {
+        let result = match timeout(NODE_TIMEOUT, access.info(&id)).await {
             Ok(Ok(info)) => Ok(HostFacts::of(info, begun, clock())),
             Ok(Err(reason)) => Err(reason),
-            Err(_) => Err(format!("no answer within {}", words::span(NODE_MAX))),
+            Err(_) => Err(format!("no response within {}", display::format_duration(NODE_TIMEOUT))),
         };
-        (id, answer)
+        (id, result)
     });
-    asked.buffer_unordered(NODES_AT_ONCE).collect().await
+    queries.buffer_unordered(CONCURRENCY_MAX).collect().await
 }
 
-/// Who answers, and how many are needed.
+/// Explains a missing leader: either quorum is lost or an election is in progress.
 fn without_leader(state: &State, members: &[Member]) -> String {
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     let names = |reachable: bool| -> Vec<String> {
         let which = voters.iter().filter(|member| member.reachable == reachable);
         which
-            .map(|member| words::host(state, &member.node_id).to_owned())
+            .map(|member| display::host(state, &member.node_id).to_owned())
             .collect()
     };
-    let (here, silent, needed) = (names(true), names(false), voters.len() / 2 + 1);
+    let (here, unreachable, needed) = (names(true), names(false), voters.len() / 2 + 1);
     match here.len() < needed {
         true => format!(
-            "the managers have lost their quorum: {} of {} answer, and {needed} are needed; silent: {}",
+            "the managers have lost their quorum: {} of {} reachable, {needed} needed; unreachable: {}",
             here.len(),
             voters.len(),
-            words::few(&silent, 5)
+            display::short_list(&unreachable, 5)
         ),
-        false => "the managers have no leader at the moment: they are electing one".to_owned(),
+        false => "the managers have no leader: an election is in progress".to_owned(),
     }
 }
 
-/// Whether the managers may lose one more of those that answer; or why not.
-fn spare(state: &State, facts: &Facts) -> Result<(), String> {
+/// Checks that quorum would survive the loss of one more manager. The error gives the reason why
+/// not.
+fn check_spare_manager(state: &State, facts: &Facts) -> Result<(), String> {
     if !facts.outdated.is_empty() {
         return Err(facts.outdated.clone());
     }
     let voters = facts.members.iter().filter(|member| member.voter);
-    let (here, silent): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| member.reachable);
-    let needed = (here.len() + silent.len()) / 2 + 1;
-    match silent.first() {
-        Some(silent) if here.len() <= needed => Err(format!(
-            "manager {} is silent already",
-            words::host(state, &silent.node_id)
+    let (here, unreachable): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| member.reachable);
+    let needed = (here.len() + unreachable.len()) / 2 + 1;
+    match unreachable.first() {
+        Some(unreachable) if here.len() <= needed => Err(format!(
+            "manager {} is already unreachable",
+            display::host(state, &unreachable.node_id)
         )),
         _ => Ok(()),
     }
 }
 
-/// Computes on a thread of its own: it may take a while.
+/// Runs slow `work` on a blocking thread.
 async fn compute<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Status::internal(format!("the answer could not be computed: {error}")))
+    done.map_err(|error| Status::internal(format!("cannot compute the response: {error}")))
+}
+
+/// Suggests the stack services that `reference` may mean: "shop_web" for "web" or "shop".
+fn suggestion(state: &State, reference: &str) -> String {
+    let (stack, service) = (format!("{reference}_"), format!("_{reference}"));
+    let mut names: Vec<String> = state
+        .services()
+        .map(|candidate| candidate.name().to_owned())
+        .filter(|name| name.starts_with(&stack) || name.ends_with(&service))
+        .collect();
+    names.sort();
+    match names.is_empty() {
+        true => String::new(),
+        false => format!("; did you mean {}?", display::short_list(&names, 5)),
+    }
 }
 
 fn resolved(state: &State, kind: ObjectKind, reference: &str) -> Result<String, Status> {
@@ -202,7 +219,7 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
     }
     for new in &request.add {
         if new.count > 100 {
-            return Err(Status::invalid_argument("more than 100 new nodes"));
+            return Err(Status::invalid_argument("whatif simulates at most 100 new nodes"));
         }
         let resources = new.resources.unwrap_or_default();
         changes.extend((0..new.count).map(|_| Change::Add(resources)));
@@ -219,34 +236,34 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
     }
     match changes.is_empty() {
         true => Err(Status::invalid_argument(
-            "nothing is to be different: name a node, new nodes, or a service",
+            "nothing to simulate: specify a node, new nodes, or a service",
         )),
         false => Ok(changes),
     }
 }
 
-/// The events of an answer, as long as somebody reads them.
+/// The response stream of the `Events` method.
 type Events = Pin<Box<dyn Stream<Item = Result<EventsResponse, Status>> + Send>>;
 
-/// Which events somebody wants.
+/// The filters of an `Events` request.
 #[derive(Clone)]
-struct Wanted {
+struct EventFilter {
     since: Duration,
     until: Option<Duration>,
     kinds: Vec<i32>,
     refs: Vec<String>,
     actions: Vec<String>,
-    by_people: bool,
+    by_users: bool,
 }
 
-impl Wanted {
+impl EventFilter {
     fn has(&self, event: &Happening) -> bool {
         let at = event.at.as_ref().map_or(Duration::ZERO, since_epoch);
         at >= self.since
             && self.until.is_none_or(|until| at <= until)
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
             && (self.actions.is_empty() || self.actions.contains(&event.action))
-            && (!self.by_people || event.author.is_some())
+            && (!self.by_users || event.author.is_some())
             && entry::is_about(event, &self.refs)
     }
 }
@@ -259,10 +276,10 @@ fn in_messages(events: Vec<Happening>) -> impl Iterator<Item = Result<EventsResp
     })
 }
 
-/// What happens from now on.
+/// Streams the matching events from `watch`.
 fn live(
     watch: Watch,
-    wanted: Wanted,
+    wanted: EventFilter,
     clock: Clock,
 ) -> impl Stream<Item = Result<EventsResponse, Status>> + Send {
     stream::unfold(Some(watch), move |watch| {
@@ -273,7 +290,7 @@ fn live(
                 let change = match watch.next().await {
                     Ok(change) => change,
                     Err(error @ WatchError::Lagged { .. }) => {
-                        let text = format!("events were missed: {error}; ask again with --since");
+                        let text = format!("events were missed: {error}; retry with --since");
                         return Some((Err(Status::aborted(text)), None));
                     }
                     Err(WatchError::Closed) => return None,
@@ -290,21 +307,24 @@ fn live(
 }
 
 #[tonic::async_trait]
-impl<P: Place> Insight for InsightService<P> {
+impl<P: ClusterAccess> Insight for InsightService<P> {
     async fn explain(
         &self,
         request: Request<ExplainRequest>,
     ) -> Result<Response<Explanation>, Status> {
         let request = request.into_inner();
-        let seen = self.look().await?;
-        let (state, now) = (Arc::clone(&seen.state), (self.clock)());
+        let snapshot = self.snapshot().await?;
+        let (state, now) = (Arc::clone(&snapshot.state), (self.clock)());
         let explained = compute(move || {
             let (kind, id) = why::resolve(&state, request.kind(), &request.r#ref)
-                .map_err(|error| Status::not_found(error.to_string()))?;
+                .map_err(|error| {
+                    let hint = suggestion(&state, &request.r#ref);
+                    Status::not_found(format!("{error}{hint}"))
+                })?;
             let refused = || {
-                let kinds = "services, tasks, nodes and networks are explained";
+                let kinds = "only services, tasks, nodes and networks are supported";
                 Status::invalid_argument(format!(
-                    "a {} has nothing to explain: {kinds}",
+                    "cannot explain a {}: {kinds}",
                     kind.word()
                 ))
             };
@@ -312,26 +332,26 @@ impl<P: Place> Insight for InsightService<P> {
         });
         let mut explained = explained.await??;
         self.add_lines(&mut explained).await;
-        let told = &mut explained.explanation;
-        if !seen.outdated.is_empty() {
-            // Whatever else is wrong waits for this.
-            told.well = false;
-            told.code = why::QUORUM_LOST.to_owned();
-            told.summary = format!("{}; as last known: {}", seen.outdated, told.summary);
-            told.advice
+        let explanation = &mut explained.explanation;
+        if !snapshot.outdated.is_empty() {
+            // No other problem can be fixed until the managers have a leader.
+            explanation.well = false;
+            explanation.code = why::QUORUM_LOST.to_owned();
+            explanation.summary = format!("{}; last known state: {}", snapshot.outdated, explanation.summary);
+            explanation.advice
                 .insert(0, why::advice_for(why::QUORUM_LOST, "", ""));
-            told.outdated = seen.outdated;
+            explanation.outdated = snapshot.outdated;
         }
         Ok(Response::new(explained.explanation))
     }
 
     async fn get_report(&self, _: Request<GetReportRequest>) -> Result<Response<Report>, Status> {
-        let seen = self.look().await?;
-        let facts = self.facts(&seen).await;
-        let (state, now) = (seen.state, (self.clock)());
+        let snapshot = self.snapshot().await?;
+        let facts = self.facts(&snapshot).await;
+        let (state, now) = (snapshot.state, (self.clock)());
         let report = compute(move || {
             let mut report = report(&View::new(&state, now), &facts);
-            match spare(&state, &facts) {
+            match check_spare_manager(&state, &facts) {
                 Err(because) => report.because = because,
                 Ok(()) => match forecast::survives_any_node(&state, now) {
                     Ok(()) => report.survives_any_node = true,
@@ -347,33 +367,33 @@ impl<P: Place> Insight for InsightService<P> {
         &self,
         request: Request<CheckNetworksRequest>,
     ) -> Result<Response<CheckNetworksResponse>, Status> {
-        let state = self.look().await?.state;
+        let state = self.snapshot().await?.state;
         let plan = Plan::new(&state, request.get_ref())?;
-        let asked = stream::iter(plan.nodes.clone()).map(|(node, trials)| async move {
-            let answer = timeout(CHECK_MAX, self.place.check(&node, trials)).await;
+        let queries = stream::iter(plan.nodes.clone()).map(|(node, trials)| async move {
+            let result = timeout(CHECK_TIMEOUT, self.access.check(&node, trials)).await;
             (
                 node,
-                answer.unwrap_or_else(|_| {
-                    Err(format!("no answer within {}", words::span(CHECK_MAX)))
+                result.unwrap_or_else(|_| {
+                    Err(format!("no response within {}", display::format_duration(CHECK_TIMEOUT)))
                 }),
             )
         });
-        let answers = asked.buffer_unordered(NODES_AT_ONCE).collect().await;
-        Ok(Response::new(plan.conclude(&state, &answers)))
+        let results = queries.buffer_unordered(CONCURRENCY_MAX).collect().await;
+        Ok(Response::new(plan.conclude(&state, &results)))
     }
 
     async fn forecast(
         &self,
         request: Request<ForecastRequest>,
     ) -> Result<Response<ForecastResponse>, Status> {
-        let seen = self.look().await?;
-        if !seen.outdated.is_empty() {
-            return Err(Status::unavailable(seen.outdated));
+        let snapshot = self.snapshot().await?;
+        if !snapshot.outdated.is_empty() {
+            return Err(Status::unavailable(snapshot.outdated));
         }
-        let changes = changes(&seen.state, request.get_ref())?;
-        let (state, now) = (seen.state, (self.clock)());
-        let answer = compute(move || forecast::forecast(&state, now, &changes)).await?;
-        answer
+        let changes = changes(&snapshot.state, request.get_ref())?;
+        let (state, now) = (snapshot.state, (self.clock)());
+        let result = compute(move || forecast::forecast(&state, now, &changes)).await?;
+        result
             .map(Response::new)
             .map_err(Status::failed_precondition)
     }
@@ -382,19 +402,19 @@ impl<P: Place> Insight for InsightService<P> {
 
     async fn events(&self, request: Request<EventsRequest>) -> Result<Response<Events>, Status> {
         let request = request.into_inner();
-        let ground = self.place.ground().await?;
+        let context = self.access.context().await?;
         let now = (self.clock)();
         let time = |at: &Option<prost_types::Timestamp>| at.as_ref().map(since_epoch);
-        let wanted = Wanted {
+        let wanted = EventFilter {
             since: time(&request.since).unwrap_or(Duration::ZERO),
             until: time(&request.until),
             kinds: request.kinds,
             refs: request.refs,
             actions: request.actions,
-            by_people: request.by_people,
+            by_users: request.by_people,
         };
-        let store = ground.consensus.store();
-        let (past, from) = match (&request.since, &ground.journal) {
+        let store = context.consensus.store();
+        let (past, from) = match (&request.since, &context.journal) {
             (Some(_), Some(journal)) => {
                 let found: Arc<parking_lot::Mutex<Vec<Happening>>> = Arc::default();
                 let (sink, filter) = (Arc::clone(&found), wanted.clone());
@@ -410,7 +430,7 @@ impl<P: Place> Insight for InsightService<P> {
                 let found = std::mem::take(&mut *found.lock());
                 if found.len() > PAST_MAX {
                     return Err(Status::resource_exhausted(format!(
-                        "more than {PAST_MAX} events: ask for a shorter time, or filter them"
+                        "more than {PAST_MAX} events: use a shorter time range or a filter"
                     )));
                 }
                 (found, from.max(1))
@@ -442,16 +462,16 @@ impl<P: Place> Insight for InsightService<P> {
         request: Request<GetChangesRequest>,
     ) -> Result<Response<Self::GetChangesStream>, Status> {
         let request = request.into_inner();
-        let ground = self.place.ground().await?;
-        let journal = ground.journal.as_ref().ok_or_else(no_journal)?;
+        let context = self.access.context().await?;
+        let journal = context.journal.as_ref().ok_or_else(no_journal)?;
         let from = request.from.as_ref().map(since_epoch);
-        let from = from.ok_or_else(|| Status::invalid_argument("say from when on"))?;
+        let from = from.ok_or_else(|| Status::invalid_argument("a start time is required"))?;
         let to = request
             .to
             .as_ref()
             .map_or_else(|| (self.clock)(), since_epoch);
         if to < from {
-            return Err(Status::invalid_argument("the end is before the beginning"));
+            return Err(Status::invalid_argument("the end time is before the start time"));
         }
         let kinds: Vec<ObjectKind> = match request.kinds.is_empty() {
             true => swarm_proto::KINDS
@@ -461,7 +481,7 @@ impl<P: Place> Insight for InsightService<P> {
                 .collect(),
             false => request.kinds().collect(),
         };
-        let state = ground.consensus.store().state();
+        let state = context.consensus.store().state();
         let changes = past::changes(journal, &state, from, to, &kinds).await?;
         let one = |change: ObjectChange| {
             Ok(GetChangesResponse {
@@ -473,16 +493,16 @@ impl<P: Place> Insight for InsightService<P> {
 
     async fn get_past(&self, request: Request<GetPastRequest>) -> Result<Response<Object>, Status> {
         let request = request.into_inner();
-        let ground = self.place.ground().await?;
-        let journal = ground.journal.as_ref().ok_or_else(no_journal)?;
+        let context = self.access.context().await?;
+        let journal = context.journal.as_ref().ok_or_else(no_journal)?;
         let at = request.at.as_ref().map(since_epoch);
-        let at = at.ok_or_else(|| Status::invalid_argument("say when"))?;
-        let state = ground.consensus.store().state();
+        let at = at.ok_or_else(|| Status::invalid_argument("a time is required"))?;
+        let state = context.consensus.store().state();
         let object = past::object_at(journal, &state, request.kind(), &request.r#ref, at).await?;
         Ok(Response::new(object))
     }
 }
 
 fn no_journal() -> Status {
-    Status::unavailable("this manager keeps no journal")
+    Status::unavailable("this manager has no journal")
 }

@@ -1,13 +1,14 @@
-//! Why an object is as it is: the chain from what somebody wants to what happens now.
+//! `swarm why`: explains an object's state, from its spec to its current status.
 //!
-//! Pure functions of the state and a time. What only a node knows (the last lines of a log, its disks) is put in by the
-//! caller, who is told where it is ([`Said`]).
+//! Pure functions of the state and the current time. The caller adds information that only a node
+//! has, such as the last lines of a log ([`LogSource`]).
 
 mod advice;
 mod network;
 mod node;
 mod service;
 mod slot;
+mod spec;
 
 use std::cell::OnceCell;
 use std::time::Duration;
@@ -19,15 +20,15 @@ use swarm_store::{ResolveError, State};
 pub(crate) use self::advice::of as advice_for;
 pub(crate) use self::network::overlap;
 pub(crate) use self::node::why_down;
-pub use self::service::{Place, Standing, standing};
+pub use self::service::{Replica, ServiceHealth, service_health};
 pub(crate) use self::service::{closed_ports, stopped};
-pub use self::slot::Situation;
+pub use self::slot::ReplicaState;
 pub(crate) use self::slot::ending;
 
-/// The code of a cluster that cannot decide anything.
+/// Reason code for a cluster whose managers cannot commit changes.
 pub const QUORUM_LOST: &str = "quorum-lost";
 
-/// Kinds that can be explained, in the order in which a bare name is looked for.
+/// Kinds that can be explained, in the order in which a bare name is looked up.
 const KINDS: [ObjectKind; 4] = [
     ObjectKind::Service,
     ObjectKind::Task,
@@ -35,17 +36,17 @@ const KINDS: [ObjectKind; 4] = [
     ObjectKind::Network,
 ];
 
-/// What there is to look at.
+/// The cluster's state at one point in time.
 pub struct View<'a> {
-    /// The cluster.
+    /// The replicated state.
     pub state: &'a State,
-    /// Since the Unix epoch.
+    /// The current time since the Unix epoch.
     pub now: Duration,
     scheduler: OnceCell<Scheduler>,
 }
 
 impl<'a> View<'a> {
-    /// The state at a time.
+    /// Creates a view of `state` at time `now`.
     #[must_use]
     pub fn new(state: &'a State, now: Duration) -> Self {
         Self {
@@ -55,36 +56,36 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The scheduler's own view of the state: made when somebody asks why a task has no node.
+    /// Returns the scheduler's view of the state, built on first use to explain placement.
     pub(crate) fn scheduler(&self) -> &Scheduler {
         self.scheduler.get_or_init(|| Scheduler::new(self.state))
     }
 }
 
-/// A task whose last lines say more.
+/// A task whose last log lines should be added to an explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
-    /// Where it ran.
+pub struct LogSource {
+    /// ID of the node that ran the task.
     pub node_id: String,
-    /// The task.
+    /// ID of the task.
     pub task_id: String,
-    /// The part of the explanation to which the lines belong.
+    /// Index of the explanation part that receives the lines.
     pub part: usize,
 }
 
-/// An explanation, and whose last lines belong into it.
+/// An explanation and the log that completes it.
 #[derive(Clone, Debug, Default)]
 pub struct Explained {
-    /// As it is told.
+    /// The explanation to return to the client.
     pub explanation: Explanation,
-    /// Nobody, if there is nothing to read.
-    pub said: Option<Said>,
+    /// The task whose log should be added, if any.
+    pub log_source: Option<LogSource>,
 }
 
-/// The object that people mean. Without a kind: a service of this name, or else a task, node or network.
+/// Resolves a name or ID. Without a kind, tries services, tasks, nodes and networks in that order.
 ///
 /// # Errors
-/// There is none, or several.
+/// Fails if no object matches, or if several do.
 pub fn resolve(
     state: &State,
     kind: ObjectKind,
@@ -124,7 +125,7 @@ pub fn explain(view: &View<'_>, kind: ObjectKind, id: &str) -> Option<Explained>
     Some(explained)
 }
 
-/// A part that says something good.
+/// Builds a part that reports a healthy aspect.
 fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),
@@ -134,7 +135,7 @@ fn good(subject: impl Into<String>, text: impl Into<String>) -> ExplanationPart 
     }
 }
 
-/// A part that says something bad, with what it goes by.
+/// Builds a part that reports a problem, with supporting detail lines.
 fn bad(subject: impl Into<String>, text: impl Into<String>, lines: Vec<String>) -> ExplanationPart {
     ExplanationPart {
         subject: subject.into(),

@@ -1,73 +1,74 @@
-//! `docker container` for the whole cluster: lists of all nodes, and everything about one container, which its node does.
+//! `docker container` for the cluster: merges the lists of all nodes, and forwards requests about
+//! one container to its node.
 
 use http::StatusCode;
 use serde_json::{Value, json};
 use swarm_proto::v1::ClusterContainer;
 
 use super::find::{self, Found};
-use super::forward::{back, pass};
-use super::members::{ACT_WITHIN, LIST_WITHIN, Member, Members, Question, begin, value, values};
+use super::forward::{relay_response, forward};
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, send, fetch_json, fetch_all};
 use super::{entries, names};
 use crate::Api;
-use crate::answer::{Refusal, Reply, empty, json as answer, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
+use crate::request::ApiRequest;
 use crate::filters::Filters;
 
-/// Filters that nodes do not have, or cannot answer alone.
-const OURS: [&str; 4] = ["name", "node", "before", "since"];
+/// Filters that the manager applies, because a single node cannot evaluate them.
+const MANAGER_FILTERS: [&str; 4] = ["name", "node", "before", "since"];
 
 /// `docker ps`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
-    let limit = call.query.number::<i64>("limit")?.unwrap_or_default();
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
+    let limit = req.query.number::<i64>("limit")?.unwrap_or_default();
     let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0);
-    let (members, entries) = tokio::try_join!(Members::of(&call.api), entries::all(&call.api))?;
+    let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
     let (before, since) = (
-        made(&call.api, filters.of("before")).await?,
-        made(&call.api, filters.of("since")).await?,
+        created_at(&req.api, filters.of("before")).await?,
+        created_at(&req.api, filters.of("since")).await?,
     );
     let of_node = |member: &Member| {
         let wanted = |node: &String| *node == member.name || *node == member.node.id;
         filters.any("node", wanted)
     };
     let everything = filters.is_empty() && limit.is_none();
-    // A name is another one here, so the nodes cannot count for us.
-    let theirs = call
+    // Names differ at cluster level, so nodes cannot apply `limit` together with such filters.
+    let theirs = req
         .query
         .clone()
-        .with("filters", &filters.without(&OURS).text());
+        .with("filters", &filters.without(&MANAGER_FILTERS).text());
     let theirs = match everything {
         true => theirs.with("all", "1"),
-        false if filters.is_of_any(&OURS) && limit.is_some() => {
+        false if filters.is_of_any(&MANAGER_FILTERS) && limit.is_some() => {
             theirs.with("limit", "").with("all", "1")
         }
         false => theirs,
     };
-    let question = Question::get("/containers/json").with(theirs);
-    let asked = members.ready().filter(|member| of_node(member));
-    let told = values(&call.api, asked, &question, LIST_WITHIN).await;
+    let request = NodeRequest::get("/containers/json").with(theirs);
+    let targets = members.ready().filter(|member| of_node(member));
+    let replies = fetch_all(&req.api, targets, &request, LIST_TIMEOUT).await;
 
     let mut lines = Vec::new();
-    let mut silent: Vec<&Member> = members
+    let mut unresponsive: Vec<&Member> = members
         .iter()
         .filter(|member| !member.is_ready() && of_node(member))
         .collect();
-    for (member, told) in told {
+    for (member, reply) in replies {
         let here = entries
             .iter()
             .filter(|entry| entry.node_id == member.node.id);
         let mut here: Vec<_> = here.cloned().collect();
-        let mut found = match told {
+        let mut found = match reply {
             Ok(Value::Array(found)) => found,
-            Err(refusal) if refusal.status == StatusCode::BAD_REQUEST => return Err(refusal),
+            Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
             _ => {
-                silent.push(member);
+                unresponsive.push(member);
                 continue;
             }
         };
         if everything {
-            here = entries::settle(&call.api, here, &found).await;
-            let all = call.query.flag("all");
+            here = entries::reconcile(&req.api, here, &found).await;
+            let all = req.query.flag("all");
             found.retain(|line| all || is_up(line));
         }
         lines.extend(
@@ -76,12 +77,12 @@ pub async fn list(call: Call) -> Reply {
                 .map(|line| names::line(line, &here, member)),
         );
     }
-    for member in silent {
+    for member in unresponsive {
         let here = entries
             .iter()
             .filter(|entry| entry.node_id == member.node.id);
-        let here = here.filter(|entry| !entry.docker_id.is_empty() && may_be(&filters, entry));
-        lines.extend(here.map(|entry| names::silent_line(entry, &member.name)));
+        let here = here.filter(|entry| !entry.docker_id.is_empty() && may_match(&filters, entry));
+        lines.extend(here.map(|entry| names::unreachable_line(entry, &member.name)));
     }
     lines.retain(|line| {
         let name = line["Names"][0].as_str().unwrap_or_default();
@@ -95,7 +96,7 @@ pub async fn list(call: Call) -> Reply {
     ok(&lines.into())
 }
 
-/// It is in a list of what runs.
+/// Returns whether `docker ps` lists the container without `--all`.
 fn is_up(line: &Value) -> bool {
     matches!(
         line["State"].as_str(),
@@ -103,8 +104,8 @@ fn is_up(line: &Value) -> bool {
     )
 }
 
-/// Whether a container whose node is silent can be among those that are asked for.
-fn may_be(filters: &Filters, entry: &ClusterContainer) -> bool {
+/// Returns whether a container on an unreachable node could match the filters.
+fn may_match(filters: &Filters, entry: &ClusterContainer) -> bool {
     let image = |wanted: &String| {
         let name = entry.image.rsplit_once(':').map(|(name, _)| name);
         *wanted == entry.image || Some(wanted.as_str()) == name
@@ -120,24 +121,24 @@ fn may_be(filters: &Filters, entry: &ClusterContainer) -> bool {
             .all(|name| filters.of(name).is_empty())
 }
 
-/// When the container of a filter was made: seconds since 1970.
-async fn made(api: &Api, reference: &[String]) -> Result<Option<i64>, Refusal> {
+/// Returns the creation time, in Unix seconds, of the container named by a filter.
+async fn created_at(api: &Api, reference: &[String]) -> Result<Option<i64>, ApiError> {
     let Some(reference) = reference.first() else {
         return Ok(None);
     };
     let found = find::container(api, reference).await?;
-    let told = inspected(api, &found).await?;
-    let created = told["Created"].as_str().unwrap_or_default();
+    let reply = inspected(api, &found).await?;
+    let created = reply["Created"].as_str().unwrap_or_default();
     let created = created.parse().map_or(0, jiff::Timestamp::as_second);
     Ok(Some(created))
 }
 
-async fn inspected(api: &Api, found: &Found) -> Result<Value, Refusal> {
-    let question = Question::get(format!("/containers/{}/json", found.reference));
-    value(api, &found.member, question, LIST_WITHIN).await
+async fn inspected(api: &Api, found: &Found) -> Result<Value, ApiError> {
+    let request = NodeRequest::get(format!("/containers/{}/json", found.reference));
+    fetch_json(api, &found.member, request, LIST_TIMEOUT).await
 }
 
-/// A node as classic Swarm showed it in its containers.
+/// Builds the `Node` field that classic Swarm added to `docker inspect`.
 #[must_use]
 pub fn of_member(member: &Member) -> Value {
     let described = member.node.description.clone().unwrap_or_default();
@@ -157,150 +158,150 @@ pub fn of_member(member: &Member) -> Value {
 }
 
 /// `docker inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let found = find::container(&call.api, call.variable("id")).await?;
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let found = find::container(&req.api, req.variable("id")).await?;
     let path = format!("/containers/{}/json", found.reference);
-    let question = Question::get(path).with(call.query.clone());
-    let mut told = value(&call.api, &found.member, question, ACT_WITHIN).await?;
-    let labels = told["Config"]["Labels"].clone();
-    let own = told["Name"].as_str().unwrap_or_default();
-    let name = names::shown(found.entry.as_ref(), &found.member, own, &labels);
-    told["Name"] = name.into();
-    told["Node"] = of_member(&found.member);
-    let ports = told["NetworkSettings"]["Ports"].as_object_mut();
+    let request = NodeRequest::get(path).with(req.query.clone());
+    let mut reply = fetch_json(&req.api, &found.member, request, ACTION_TIMEOUT).await?;
+    let labels = reply["Config"]["Labels"].clone();
+    let local_name = reply["Name"].as_str().unwrap_or_default();
+    let name = names::shown(found.entry.as_ref(), &found.member, local_name, &labels);
+    reply["Name"] = name.into();
+    reply["Node"] = of_member(&found.member);
+    let ports = reply["NetworkSettings"]["Ports"].as_object_mut();
     let bindings = ports.into_iter().flat_map(|ports| ports.values_mut());
     for binding in bindings.filter_map(Value::as_array_mut).flatten() {
         if binding["HostIp"] == "0.0.0.0" && !found.member.ip().is_empty() {
             binding["HostIp"] = found.member.ip().into();
         }
     }
-    ok(&told)
+    ok(&reply)
 }
 
-/// Everything else about one container: its node answers as it would answer there.
-pub async fn pass_on(call: Call) -> Reply {
-    let wanted = call.variable("id").to_owned();
-    let found = find::container(&call.api, &wanted).await?;
-    // "containers/web/logs" without what is asked about.
-    let action = call.path.strip_prefix("containers/");
+/// Forwards any other request about one container to its node.
+pub async fn forward_container(req: ApiRequest) -> ApiResult {
+    let wanted = req.variable("id").to_owned();
+    let found = find::container(&req.api, &wanted).await?;
+    // The path after the container reference: "/logs" in "containers/web/logs".
+    let action = req.path.strip_prefix("containers/");
     let action = action.and_then(|rest| rest.strip_prefix(wanted.as_str()));
     let path = format!(
         "containers/{}{}",
         found.reference,
         action.unwrap_or_default()
     );
-    pass(call, &found.member, &path).await
+    forward(req, &found.member, &path).await
 }
 
-/// Everything about a process in a container.
-pub async fn pass_process(call: Call) -> Reply {
-    let member = find::process(&call.api, call.variable("id")).await?;
-    let path = call.path.clone();
-    pass(call, &member, &path).await
+/// Forwards a request about an exec instance to its node.
+pub async fn forward_exec(req: ApiRequest) -> ApiResult {
+    let member = find::exec_instance(&req.api, req.variable("id")).await?;
+    let path = req.path.clone();
+    forward(req, &member, &path).await
 }
 
 /// `docker rm`
-pub async fn remove(call: Call) -> Reply {
-    let found = find::container(&call.api, call.variable("id")).await?;
-    let api = call.api.clone();
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let found = find::container(&req.api, req.variable("id")).await?;
+    let api = req.api.clone();
     let path = format!("containers/{}", found.reference);
-    let answer = pass(call, &found.member, &path).await?;
-    let gone = answer.status().is_success() || answer.status() == StatusCode::NOT_FOUND;
+    let response = forward(req, &found.member, &path).await?;
+    let gone = response.status().is_success() || response.status() == StatusCode::NOT_FOUND;
     if let Some(entry) = found.entry.filter(|_| gone)
         && let Err(status) = entries::remove(&api, &entry).await
     {
-        // The next list finds that its container is gone.
+        // The next listing removes the stale entry.
         tracing::debug!(
             name = entry.name,
             reason = status.message(),
-            "an entry stays"
+            "cannot remove a cluster container entry"
         );
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// `docker rename`: the new name is unique in the cluster before the node has it.
-pub async fn rename(call: Call) -> Reply {
-    let found = find::container(&call.api, call.variable("id")).await?;
-    let wanted = call.query.get("name").trim_start_matches('/').to_owned();
-    let members = Members::of(&call.api).await?;
+/// `docker rename`. Reserves the new name in the cluster before renaming on the node.
+pub async fn rename(req: ApiRequest) -> ApiResult {
+    let found = find::container(&req.api, req.variable("id")).await?;
+    let wanted = req.query.get("name").trim_start_matches('/').to_owned();
+    let members = Members::of(&req.api).await?;
     let (at, name) = members.split(&wanted);
     if let Some(other) = at.filter(|at| at.node.id != found.member.node.id) {
-        return Err(Refusal::bad(format!(
-            "a container of node {} cannot be called {wanted}: it does not move to node {}",
+        return Err(ApiError::bad_request(format!(
+            "cannot rename a container on node {} to {wanted}: renaming cannot move it to node {}",
             found.member.name, other.name
         )));
     }
     let renamed = match &found.entry {
-        Some(entry) => Some(entries::rename(&call.api, entry.clone(), name).await?),
+        Some(entry) => Some(entries::rename(&req.api, entry.clone(), name).await?),
         None => None,
     };
-    let question = Question::post(format!("/containers/{}/rename", found.reference), None)
-        .with(call.query.clone().with("name", name));
-    match begin(&call.api, &found.member, question, ACT_WITHIN).await {
-        Ok(answer) => Ok(back(answer)),
-        Err(refusal) => {
+    let request = NodeRequest::post(format!("/containers/{}/rename", found.reference), None)
+        .with(req.query.clone().with("name", name));
+    match send(&req.api, &found.member, request, ACTION_TIMEOUT).await {
+        Ok(response) => Ok(relay_response(response)),
+        Err(error) => {
             if let (Some(renamed), Some(before)) = (renamed, &found.entry) {
-                let undone = entries::rename(&call.api, renamed, &before.name).await;
-                if let Err(refusal) = undone {
+                let undone = entries::rename(&req.api, renamed, &before.name).await;
+                if let Err(error) = undone {
                     tracing::warn!(
                         name,
-                        reason = refusal.message,
-                        "a container has two names now"
+                        reason = error.message,
+                        "cannot undo a failed rename: the container's cluster name and node name differ"
                     );
                 }
             }
-            Err(refusal)
+            Err(error)
         }
     }
 }
 
 /// `docker container prune`
-pub async fn prune(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::post("/containers/prune", None).with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
-    let pruned = pruned(told, "ContainersDeleted", |_, id| id.clone())?;
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::post("/containers/prune", None).with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
+    let pruned = pruned(replies, "ContainersDeleted", |_, id| id.clone())?;
     let gone = pruned["ContainersDeleted"]
         .as_array()
         .cloned()
         .unwrap_or_default();
-    for entry in entries::all(&call.api).await? {
+    for entry in entries::all(&req.api).await? {
         if gone.iter().any(|id| *id == entry.docker_id.as_str()) {
-            // The next list finds those that stay.
-            let _ = entries::remove(&call.api, &entry).await;
+            // If this fails, the next listing removes the stale entry.
+            let _ = entries::remove(&req.api, &entry).await;
         }
     }
     ok(&pruned)
 }
 
-/// What nodes have removed, in one answer. `shown` says how something of a node is called here.
+/// Merges the nodes' prune results. `shown` maps a removed item to its cluster-wide name.
 ///
 /// # Errors
-/// None of them has done it.
+/// Fails if pruning failed on every node.
 pub fn pruned(
-    told: Vec<(&Member, Result<Value, Refusal>)>,
+    replies: Vec<(&Member, Result<Value, ApiError>)>,
     key: &str,
     shown: impl Fn(&Member, &Value) -> Value,
-) -> Result<Value, Refusal> {
+) -> Result<Value, ApiError> {
     let (mut removed, mut freed, mut failed) = (Vec::new(), 0, None);
-    let mut done = told.is_empty();
-    for (member, told) in told {
-        match told {
-            Ok(told) => {
+    let mut done = replies.is_empty();
+    for (member, reply) in replies {
+        match reply {
+            Ok(reply) => {
                 done = true;
-                let gone = told[key].as_array().into_iter().flatten();
+                let gone = reply[key].as_array().into_iter().flatten();
                 removed.extend(gone.map(|gone| shown(member, gone)));
-                freed += told["SpaceReclaimed"].as_u64().unwrap_or_default();
+                freed += reply["SpaceReclaimed"].as_u64().unwrap_or_default();
             }
-            Err(refusal) => {
-                tracing::debug!(node = member.name, reason = refusal.message, "not pruned");
-                failed = Some(refusal);
+            Err(error) => {
+                tracing::debug!(node = member.name, reason = error.message, "prune failed on a node");
+                failed = Some(error);
             }
         }
     }
     match failed {
-        Some(refusal) if !done => Err(refusal),
+        Some(error) if !done => Err(error),
         _ => {
             let removed = (!removed.is_empty()).then_some(removed);
             Ok(json!({key: removed, "SpaceReclaimed": freed}))
@@ -308,12 +309,12 @@ pub fn pruned(
     }
 }
 
-/// 201 with what was made.
-pub fn created(made: &Value) -> Reply {
-    Ok(answer(StatusCode::CREATED, made))
+/// Builds a 201 response for a created object.
+pub fn created(made: &Value) -> ApiResult {
+    Ok(json_response(StatusCode::CREATED, made))
 }
 
-/// 204.
-pub fn done() -> Reply {
+/// Builds a 204 response.
+pub fn done() -> ApiResult {
     Ok(empty(StatusCode::NO_CONTENT))
 }

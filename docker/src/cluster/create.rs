@@ -1,5 +1,5 @@
-//! `docker create` and `docker run` for the whole cluster: asks the nodes what they have, chooses one, and lets it make the
-//! container under a name that no other has.
+//! `docker create` and `docker run` for the cluster: queries the nodes, chooses one, and creates
+//! the container there under a cluster-wide unique name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,123 +15,123 @@ use tonic::Code;
 use super::containers::created;
 use super::find;
 use super::images::fetch;
-use super::members::{ACT_WITHIN, AT_ONCE, LIST_WITHIN, Member, Members, Question, value};
+use super::members::{ACTION_TIMEOUT, CONCURRENCY_MAX, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json};
 use super::names::ENTRY_LABEL;
-use super::place::{Candidate, Wish, choose, in_info};
-use super::rules::{self, About, set_label};
-use super::wish::{Summary, To, references, summary};
+use super::placement::{Candidate, Requirements, choose, in_info};
+use super::rules::{self, RuleKind, set_label};
+use super::container_config::{Summary, ReferenceKind, references, summary};
 use super::{entries, networks};
 use crate::Api;
-use crate::answer::{Refusal, Reply};
-use crate::call::{Call, Query};
+use crate::response::{ApiError, ApiResult};
+use crate::request::{ApiRequest, Query};
 use crate::filters::Filters;
 
-/// What a client sends along for the registry of the image.
+/// Header with the client's registry credentials.
 const AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
-/// The node itself says that it fails.
+/// The status with which a node itself reports a failure, as opposed to a timeout.
 const INTERNAL: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
-/// How often a name is made up that somebody else has.
-const NAMES_MAX: usize = 10;
+/// Maximum number of retries when a generated name is already in use.
+const NAME_RETRIES_MAX: usize = 10;
 
 /// `docker create`, and the first half of `docker run`
-pub async fn create(mut call: Call) -> Reply {
-    let mut config = call.value().await?;
-    let api = &call.api;
+pub async fn create(mut req: ApiRequest) -> ApiResult {
+    let mut config = req.value().await?;
+    let api = &req.api;
     let members = Members::of(api).await?;
-    let name = call.query.get("name").trim_start_matches('/').to_owned();
+    let name = req.query.get("name").trim_start_matches('/').to_owned();
     if !name.is_empty() && !is_container_name(&name) {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed"
         )));
     }
     let rules = rules::take(&mut config)?;
-    let (ties, volumes, networks) = resolve(api, &members, &mut config).await?;
+    let (pins, volumes, networks) = resolve(api, &members, &mut config).await?;
     let about = summary(&config)?;
-    let wish = Wish {
+    let needs = Requirements {
         name,
         rules,
-        ties,
+        pins,
         ports: about.ports.clone(),
         volumes,
         networks,
         image: None,
     };
-    let auth = call.headers.get(AUTH).cloned();
+    let auth = req.headers.get(AUTH).cloned();
     let auth: HeaderMap = auth.into_iter().map(|value| (AUTH, value)).collect();
-    let query = call.query.clone();
-    let api = Arc::clone(&call.api);
-    // It is done, or undone, also when the client has gone.
-    let making = tokio::spawn(async move {
-        let made = Making {
+    let query = req.query.clone();
+    let api = Arc::clone(&req.api);
+    // Spawned, so that creation completes or is undone even if the client disconnects.
+    let task = tokio::spawn(async move {
+        let creation = Creation {
             api: &api,
             members: &members,
             about,
             query,
             auth,
         };
-        made.done(wish, config).await
+        creation.run(needs, config).await
     });
-    making
+    task
         .await
-        .map_err(|error| Refusal::internal(error.to_string()))?
+        .map_err(|error| ApiError::internal(error.to_string()))?
 }
 
-/// Finds what the configuration refers to, and calls it as its node does. Returns the nodes that something is tied to,
-/// volumes, and networks of single nodes.
+/// Resolves the configuration's references and rewrites them to node-local names. Returns the nodes
+/// that the references pin the container to, the volumes, and the node-local networks.
 async fn resolve(
     api: &Api,
     members: &Members,
     config: &mut Value,
-) -> Result<(Vec<(String, String)>, Vec<String>, Vec<String>), Refusal> {
-    let mut named: BTreeSet<(To, String)> = BTreeSet::new();
+) -> Result<(Vec<(String, String)>, Vec<String>, Vec<String>), ApiError> {
+    let mut named: BTreeSet<(ReferenceKind, String)> = BTreeSet::new();
     references(config, |to, name| {
         named.insert((to, name.to_owned()));
         name.to_owned()
     });
-    let overlays = match named.iter().any(|(to, _)| *to == To::Network) {
+    let overlays = match named.iter().any(|(to, _)| *to == ReferenceKind::Network) {
         true => api.networks(ListNetworksRequest::default()).await?,
         false => Vec::new(),
     };
-    let (mut ties, mut volumes, mut of_nodes) = (Vec::new(), Vec::new(), Vec::new());
-    let mut theirs: BTreeMap<(To, String), String> = BTreeMap::new();
+    let (mut pins, mut volumes, mut of_nodes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut theirs: BTreeMap<(ReferenceKind, String), String> = BTreeMap::new();
     for (to, name) in named {
-        let own = match to {
-            To::Container => {
+        let local_name = match to {
+            ReferenceKind::Container => {
                 let found = find::container(api, &name).await?;
-                ties.push((found.member.node.id.clone(), format!("container {name}")));
+                pins.push((found.member.node.id.clone(), format!("container {name}")));
                 found.reference
             }
-            // By its ID: a bridge of the node may have the same name.
-            To::Network if let Some(overlay) = networks::overlay(&overlays, &name) => {
+            // Use the ID: a bridge on the node may have the same name.
+            ReferenceKind::Network if let Some(overlay) = networks::overlay(&overlays, &name) => {
                 overlay.id.clone()
             }
-            To::Volume | To::Network => {
-                let (member, own) = members.split(&name);
-                let what = if to == To::Volume {
+            ReferenceKind::Volume | ReferenceKind::Network => {
+                let (member, local_name) = members.split(&name);
+                let what = if to == ReferenceKind::Volume {
                     "volume"
                 } else {
                     "network"
                 };
-                let tie = member.map(|member| (member.node.id.clone(), format!("{what} {name}")));
-                ties.extend(tie);
+                let pin = member.map(|member| (member.node.id.clone(), format!("{what} {name}")));
+                pins.extend(pin);
                 match to {
-                    To::Volume => volumes.push(own.to_owned()),
-                    _ => of_nodes.push(own.to_owned()),
+                    ReferenceKind::Volume => volumes.push(local_name.to_owned()),
+                    _ => of_nodes.push(local_name.to_owned()),
                 }
-                own.to_owned()
+                local_name.to_owned()
             }
         };
-        theirs.insert((to, name), own);
+        theirs.insert((to, name), local_name);
     }
     references(config, |to, name| {
-        let own = theirs.get(&(to, name.to_owned()));
-        own.map_or_else(|| name.to_owned(), Clone::clone)
+        let local_name = theirs.get(&(to, name.to_owned()));
+        local_name.map_or_else(|| name.to_owned(), Clone::clone)
     });
-    Ok((ties, volumes, of_nodes))
+    Ok((pins, volumes, of_nodes))
 }
 
-/// A container on its way.
-struct Making<'a> {
+/// A container creation in progress.
+struct Creation<'a> {
     api: &'a Api,
     members: &'a Members,
     about: Summary,
@@ -139,35 +139,36 @@ struct Making<'a> {
     auth: HeaderMap,
 }
 
-impl Making<'_> {
-    async fn done(&self, mut wish: Wish, config: Value) -> Reply {
-        // Read before the nodes are asked: what they do not have then is gone, and its names are free.
+impl Creation<'_> {
+    async fn run(&self, mut needs: Requirements, config: Value) -> ApiResult {
+        // Read the entries before querying the nodes: an entry whose container is then missing is
+        // stale, and its name can be freed.
         let known = entries::all(self.api).await?;
-        let asked = self.members.iter();
-        let asked: Vec<_> = asked
-            .map(|member| self.candidate(member, &wish).boxed())
+        let queries = self.members.iter();
+        let queries: Vec<_> = queries
+            .map(|member| self.candidate(member, &needs).boxed())
             .collect();
-        let asked = stream::iter(asked).buffered(AT_ONCE);
-        let mut candidates: Vec<Candidate<'_>> = asked.collect().await;
-        for candidate in candidates.iter().filter(|candidate| candidate.answers) {
+        let queries = stream::iter(queries).buffered(CONCURRENCY_MAX);
+        let mut candidates: Vec<Candidate<'_>> = queries.collect().await;
+        for candidate in candidates.iter().filter(|candidate| candidate.responded) {
             let here = known
                 .iter()
                 .filter(|entry| entry.node_id == candidate.member.node.id);
-            entries::settle(self.api, here.cloned().collect(), &candidate.containers).await;
+            entries::reconcile(self.api, here.cloned().collect(), &candidate.containers).await;
         }
         loop {
-            let (member, entry) = self.reserve(&wish, &mut candidates).await?;
+            let (member, entry) = self.reserve(&needs, &mut candidates).await?;
             let here = candidates
                 .iter()
                 .find(|one| one.member.node.id == member.node.id);
             let elsewhere = candidates.iter().any(|candidate| candidate.has_image);
             if !here.is_some_and(|here| here.has_image) && elsewhere {
-                // Clients fetch an image that nobody has; of one that only some nodes have, they know nothing.
+                // Clients pull only on "No such image", so pull here if only other nodes have it.
                 let fetched = fetch(self.api, member, &self.about.image, &self.auth).await;
-                if let Err(refusal) = fetched {
+                if let Err(error) = fetched {
                     self.forget(&entry).await;
-                    tracing::debug!(node = member.name, reason = refusal.message, "no image");
-                    wish.image = Some(self.about.image.clone());
+                    tracing::debug!(node = member.name, reason = error.message, "cannot pull the image on the chosen node");
+                    needs.image = Some(self.about.image.clone());
                     continue;
                 }
             }
@@ -175,12 +176,13 @@ impl Making<'_> {
         }
     }
 
-    /// Chooses a node, and keeps the name. One after the other, so that each sees what the others have chosen.
+    /// Chooses a node and reserves the name. Calls are serialised, so that each sees the earlier
+    /// choices.
     async fn reserve<'b>(
         &'b self,
-        wish: &Wish,
+        needs: &Requirements,
         candidates: &mut [Candidate<'b>],
-    ) -> Result<(&'b Member, ClusterContainer), Refusal> {
+    ) -> Result<(&'b Member, ClusterContainer), ApiError> {
         let _turn = self.api.placing().lock().await;
         let known = entries::all(self.api).await?;
         for candidate in &mut *candidates {
@@ -191,50 +193,50 @@ impl Making<'_> {
                 let mut lines = candidate.containers.iter();
                 lines.any(|line| line["Id"] == entry.docker_id.as_str())
             };
-            candidate.coming = here.clone().filter(|entry| !listed(entry)).count();
-            if !candidate.answers {
-                // A silent node still has what its containers use.
+            candidate.pending = here.clone().filter(|entry| !listed(entry)).count();
+            if !candidate.responded {
+                // An unreachable node still holds the volumes that its containers use.
                 candidate.volumes = here.flat_map(|entry| entry.volumes.clone()).collect();
             }
         }
-        let member = choose(wish, candidates)?.member;
+        let member = choose(needs, candidates)?.member;
         let new = |name: String| ClusterContainer {
             name,
             node_id: member.node.id.clone(),
             image: self.about.image.clone(),
             command: self.about.command.clone(),
             labels: self.about.labels.clone(),
-            volumes: wish.volumes.clone(),
+            volumes: needs.volumes.clone(),
             ..ClusterContainer::default()
         };
-        if !wish.name.is_empty() {
-            let made = entries::create(self.api, self.members, new(wish.name.clone())).await;
+        if !needs.name.is_empty() {
+            let made = entries::create(self.api, self.members, new(needs.name.clone())).await;
             return Ok((member, made?));
         }
-        let mut tries = NAMES_MAX;
+        let mut tries = NAME_RETRIES_MAX;
         loop {
             let name = petname::petname(2, "_").unwrap_or_else(swarm_proto::id::random_id);
             match entries::create(self.api, self.members, new(name)).await {
-                Err(refusal) if refusal.status == StatusCode::CONFLICT && tries > 0 => tries -= 1,
+                Err(error) if error.status == StatusCode::CONFLICT && tries > 0 => tries -= 1,
                 made => return Ok((member, made?)),
             }
         }
     }
 
-    /// Lets the node make it.
-    async fn make(&self, member: &Member, entry: ClusterContainer, mut config: Value) -> Reply {
+    /// Creates the container on the node and records its ID in the entry.
+    async fn make(&self, member: &Member, entry: ClusterContainer, mut config: Value) -> ApiResult {
         set_label(&mut config, ENTRY_LABEL, &entry.id);
-        let mut question = Question::post("/containers/create", Some(config))
+        let mut request = NodeRequest::post("/containers/create", Some(config))
             .with(self.query.clone().with("name", &entry.name));
-        question.headers.clone_from(&self.auth);
-        let made = match value(self.api, member, question, ACT_WITHIN).await {
+        request.headers.clone_from(&self.auth);
+        let made = match fetch_json(self.api, member, request, ACTION_TIMEOUT).await {
             Ok(made) => made,
-            Err(refusal) => {
-                // One that does not answer may make it all the same: its next list says so.
-                if !refusal.status.is_server_error() || refusal.status == INTERNAL {
+            Err(error) => {
+                // A node that timed out may still create it; its next listing will show that.
+                if !error.status.is_server_error() || error.status == INTERNAL {
                     self.forget(&entry).await;
                 }
-                return Err(refusal);
+                return Err(error);
             }
         };
         let docker_id = made["Id"].as_str().unwrap_or_default().to_owned();
@@ -244,7 +246,8 @@ impl Making<'_> {
         };
         let again = known.clone();
         match entries::update(self.api, known).await {
-            // A list of containers was faster, or has taken the entry for left over because this has taken so long.
+            // A concurrent listing has updated the entry, or removed it as stale because creation
+            // was slow.
             Err(status) if matches!(status.code(), Code::NotFound | Code::Aborted) => {
                 let entries = entries::all(self.api).await?;
                 if entries.iter().any(|entry| entry.docker_id == docker_id) {
@@ -252,21 +255,21 @@ impl Making<'_> {
                 }
                 match entries::create(self.api, self.members, again).await {
                     Ok(_) => created(&made),
-                    Err(refusal) => {
-                        let gone = Question {
+                    Err(error) => {
+                        let gone = NodeRequest {
                             method: http::Method::DELETE,
-                            ..Question::get(format!("/containers/{docker_id}"))
+                            ..NodeRequest::get(format!("/containers/{docker_id}"))
                         };
-                        let _ = value(self.api, member, gone, ACT_WITHIN).await;
-                        Err(refusal)
+                        let _ = fetch_json(self.api, member, gone, ACTION_TIMEOUT).await;
+                        Err(error)
                     }
                 }
             }
             Err(status) => {
-                // Its label says whose it is: the next list writes it down.
+                // The container's label names its entry, so the next listing records the ID.
                 tracing::warn!(
                     reason = status.message(),
-                    "a container has no complete entry"
+                    "cannot record the container ID in its cluster entry"
                 );
                 created(&made)
             }
@@ -279,57 +282,57 @@ impl Making<'_> {
             tracing::debug!(
                 name = entry.name,
                 reason = status.message(),
-                "an entry stays"
+                "cannot remove a cluster container entry"
             );
         }
     }
 
-    /// What a node has of all that the choice depends on.
-    async fn candidate<'b>(&self, member: &'b Member, wish: &Wish) -> Candidate<'b> {
+    /// Queries a node for the information that placement needs.
+    async fn candidate<'b>(&self, member: &'b Member, needs: &Requirements) -> Candidate<'b> {
         let mut candidate = Candidate::unknown(member);
         if !member.is_ready() {
             return candidate;
         }
-        let asks = |about: About, key: &dyn Fn(&str) -> bool| {
-            let mut rules = wish.rules.iter();
-            rules.any(|rule| rule.about == about && key(&rule.key))
+        let has_rule = |kind: RuleKind, key: &dyn Fn(&str) -> bool| {
+            let mut rules = needs.rules.iter();
+            rules.any(|rule| rule.kind == kind && key(&rule.key))
         };
-        let own = Filters::default().with("scope", &["local"]);
+        let local_scope = Filters::default().with("scope", &["local"]);
         let image = format!("/images/{}/json", self.about.image);
         let (containers, image, images, volumes, networks, info) = tokio::join!(
-            self.ask(
+            self.get_if(
                 member,
                 true,
                 "/containers/json",
                 Query::default().with("all", "1")
             ),
-            self.ask(member, true, &image, Query::default()),
-            self.ask(
+            self.get_if(member, true, &image, Query::default()),
+            self.get_if(
                 member,
-                asks(About::Affinity, &|key| key == "image"),
+                has_rule(RuleKind::Affinity, &|key| key == "image"),
                 "/images/json",
                 Query::default()
             ),
-            self.ask(
+            self.get_if(
                 member,
-                !wish.volumes.is_empty(),
+                !needs.volumes.is_empty(),
                 "/volumes",
                 Query::default()
             ),
-            self.ask(
+            self.get_if(
                 member,
-                !wish.networks.is_empty(),
+                !needs.networks.is_empty(),
                 "/networks",
-                Query::default().with("filters", &own.text())
+                Query::default().with("filters", &local_scope.text())
             ),
-            self.ask(
+            self.get_if(
                 member,
-                asks(About::Constraint, &|key| in_info(key).is_some()),
+                has_rule(RuleKind::Constraint, &|key| in_info(key).is_some()),
                 "/info",
                 Query::default()
             ),
         );
-        let list = |told: Option<Value>| match told {
+        let list = |reply: Option<Value>| match reply {
             Some(Value::Array(lines)) => lines,
             _ => Vec::new(),
         };
@@ -339,25 +342,25 @@ impl Making<'_> {
                 .flat_map(|line| keys.iter().map(|key| &line[*key]));
             found.filter_map(Value::as_str).map(str::to_owned).collect()
         };
-        // A node that does not say what it has might have it.
-        candidate.answers = containers.is_some()
-            && (wish.volumes.is_empty() || volumes.is_some())
-            && (wish.networks.is_empty() || networks.is_some());
+        // Without these lists the node might hold a required volume or network unnoticed.
+        candidate.responded = containers.is_some()
+            && (needs.volumes.is_empty() || volumes.is_some())
+            && (needs.networks.is_empty() || networks.is_some());
         candidate.containers = list(containers);
         candidate.has_image = image.is_some();
         candidate.images = list(images);
-        let volumes = list(volumes.map(|mut told| told["Volumes"].take()));
+        let volumes = list(volumes.map(|mut reply| reply["Volumes"].take()));
         candidate.volumes = texts(&volumes, &["Name"]);
         candidate.networks = texts(&list(networks), &["Name", "Id"]);
         candidate.info = info.unwrap_or_else(|| json!({}));
         candidate
     }
 
-    async fn ask(&self, member: &Member, wanted: bool, path: &str, query: Query) -> Option<Value> {
+    async fn get_if(&self, member: &Member, wanted: bool, path: &str, query: Query) -> Option<Value> {
         if !wanted {
             return None;
         }
-        let question = Question::get(path).with(query);
-        value(self.api, member, question, LIST_WITHIN).await.ok()
+        let request = NodeRequest::get(path).with(query);
+        fetch_json(self.api, member, request, LIST_TIMEOUT).await.ok()
     }
 }

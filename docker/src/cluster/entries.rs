@@ -1,4 +1,4 @@
-//! What the managers keep of the containers that were made for the whole cluster: their names, and where they are.
+//! Entries in the replicated store that record the name and node of each cluster container.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use swarm_proto::v1::{
 };
 use tonic::{Code, Status};
 
-use super::members::{ACT_WITHIN, LIST_WITHIN, Member, Members, Question, value};
-use super::names::{Fate, fate};
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json};
+use super::names::{EntryAction, entry_action};
 use crate::Api;
-use crate::answer::Refusal;
-use crate::call::Query;
+use crate::response::ApiError;
+use crate::request::Query;
 
-/// So long after an entry its container may still be on its way to its node.
-const YOUNG: Duration = Duration::from_secs(2 * ACT_WITHIN.as_secs());
+/// Age up to which an entry's container may still be in the process of being created.
+const CREATION_GRACE: Duration = Duration::from_secs(2 * ACTION_TIMEOUT.as_secs());
 
-/// All of them.
+/// Lists all entries.
 ///
 /// # Errors
-/// This node is no manager, or there is no leader.
-pub async fn all(api: &Api) -> Result<Vec<ClusterContainer>, Refusal> {
+/// Fails if this node is not a manager or there is no leader.
+pub async fn all(api: &Api) -> Result<Vec<ClusterContainer>, ApiError> {
     let request = ListClusterContainersRequest::default();
     Ok(api.cluster_containers(request).await?)
 }
@@ -32,31 +32,31 @@ pub async fn all(api: &Api) -> Result<Vec<ClusterContainer>, Refusal> {
 fn is_young(entry: &ClusterContainer) -> bool {
     let made = entry.meta.as_ref().and_then(|meta| meta.created_at);
     let age = jiff::Timestamp::now().as_second() - made.unwrap_or_default().seconds;
-    // A clock that was set back makes nothing old.
-    age < i64::try_from(YOUNG.as_secs()).unwrap_or(i64::MAX)
+    // If the clock was set back, the age is negative and the entry counts as young.
+    age < i64::try_from(CREATION_GRACE.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Writes what a node has told into the entries of its containers. Returns those that are left.
+/// Reconciles a node's entries with its containers. Returns the remaining entries.
 ///
-/// `containers` are all that the node has. What cannot be written now is written the next time.
-pub async fn settle(
+/// `containers` must be the node's full list. Failed writes are retried on the next call.
+pub async fn reconcile(
     api: &Api,
     entries: Vec<ClusterContainer>,
     containers: &[Value],
 ) -> Vec<ClusterContainer> {
     let settled = entries.into_iter().map(|entry| async move {
-        match fate(&entry, containers, is_young(&entry)) {
-            Fate::Stays => Some(entry),
-            Fate::Is(docker_id) => {
+        match entry_action(&entry, containers, is_young(&entry)) {
+            EntryAction::Keep => Some(entry),
+            EntryAction::SetId(docker_id) => {
                 let known = ClusterContainer { docker_id, ..entry };
                 Some(update(api, known.clone()).await.unwrap_or(known))
             }
-            Fate::Goes => {
+            EntryAction::Remove => {
                 if let Err(status) = remove(api, &entry).await {
                     tracing::debug!(
                         name = entry.name,
                         reason = status.message(),
-                        "an entry stays"
+                        "cannot remove a cluster container entry"
                     );
                 }
                 None
@@ -66,15 +66,15 @@ pub async fn settle(
     join_all(settled).await.into_iter().flatten().collect()
 }
 
-/// Makes an entry; its name is the container's from then on. An entry that has the name and no container any more goes.
+/// Creates an entry, which reserves its name. Replaces a stale entry with the same name.
 ///
 /// # Errors
-/// Another container has the name.
+/// Fails if another container has the name.
 pub async fn create(
     api: &Api,
     members: &Members,
     new: ClusterContainer,
-) -> Result<ClusterContainer, Refusal> {
+) -> Result<ClusterContainer, ApiError> {
     let request = || CreateClusterContainerRequest {
         container: Some(new.clone()),
     };
@@ -89,7 +89,7 @@ pub async fn create(
     if let Some(holder) = holder {
         let member = members.by_id(&holder.node_id);
         if !is_gone(api, member, &holder).await {
-            return Err(taken(&holder));
+            return Err(name_conflict(&holder));
         }
         match remove(api, &holder).await {
             Err(status) if status.code() != Code::NotFound => return Err(status.into()),
@@ -97,18 +97,18 @@ pub async fn create(
         }
     }
     match api.control().create_cluster_container(request()).await {
-        Err(status) if status.code() == Code::AlreadyExists => Err(taken(&new)),
+        Err(status) if status.code() == Code::AlreadyExists => Err(name_conflict(&new)),
         made => Ok(made?.into_inner()),
     }
 }
 
-/// In Docker's words.
-fn taken(holder: &ClusterContainer) -> Refusal {
+/// Builds Docker's name conflict error.
+fn name_conflict(holder: &ClusterContainer) -> ApiError {
     let by = match holder.docker_id.as_str() {
-        "" => "that is being made".to_owned(),
+        "" => "that is being created".to_owned(),
         id => format!("\"{id}\""),
     };
-    Refusal::new(
+    ApiError::new(
         StatusCode::CONFLICT,
         format!(
             "Conflict. The container name \"/{}\" is already in use by container {by}. You have to remove (or rename) that container to be able to reuse that name.",
@@ -117,22 +117,22 @@ fn taken(holder: &ClusterContainer) -> Refusal {
     )
 }
 
-/// Its node says that the container is not there. A node that says nothing keeps it.
+/// Returns whether the node confirms that the container is gone. False if the node is unreachable.
 async fn is_gone(api: &Api, member: Option<&Member>, entry: &ClusterContainer) -> bool {
     let Some(member) = member.filter(|member| member.is_ready()) else {
         return false;
     };
-    let everything = Question::get("/containers/json").with(Query::default().with("all", "1"));
-    match value(api, member, everything, LIST_WITHIN).await {
-        Ok(Value::Array(containers)) => fate(entry, &containers, is_young(entry)) == Fate::Goes,
+    let everything = NodeRequest::get("/containers/json").with(Query::default().with("all", "1"));
+    match fetch_json(api, member, everything, LIST_TIMEOUT).await {
+        Ok(Value::Array(containers)) => entry_action(entry, &containers, is_young(entry)) == EntryAction::Remove,
         _ => false,
     }
 }
 
-/// Changes an entry that nobody else has changed meanwhile.
+/// Updates an entry, provided that it has not changed since it was read.
 ///
 /// # Errors
-/// Somebody has; or its new name is taken.
+/// Fails if the entry has changed or the new name is in use.
 pub async fn update(api: &Api, changed: ClusterContainer) -> Result<ClusterContainer, Status> {
     let container = Some(changed);
     let request = UpdateClusterContainerRequest { container };
@@ -140,18 +140,18 @@ pub async fn update(api: &Api, changed: ClusterContainer) -> Result<ClusterConta
     Ok(changed.into_inner())
 }
 
-/// Gives an entry another name.
+/// Renames an entry.
 ///
 /// # Errors
-/// The name is taken, or is none.
+/// Fails if the name is in use or invalid.
 pub async fn rename(
     api: &Api,
     entry: ClusterContainer,
     name: &str,
-) -> Result<ClusterContainer, Refusal> {
+) -> Result<ClusterContainer, ApiError> {
     let name = name.to_owned();
     match update(api, ClusterContainer { name, ..entry }).await {
-        Err(status) if status.code() == Code::AlreadyExists => Err(Refusal::new(
+        Err(status) if status.code() == Code::AlreadyExists => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("Conflict. {}", status.message()),
         )),
@@ -162,11 +162,11 @@ pub async fn rename(
 /// Removes an entry.
 ///
 /// # Errors
-/// It is gone already, or there is no leader.
+/// Fails if the entry is gone or has changed, or if there is no leader.
 pub async fn remove(api: &Api, entry: &ClusterContainer) -> Result<(), Status> {
     let request = RemoveClusterContainerRequest {
         id: entry.id.clone(),
-        // Unless it has changed since it was read.
+        // Makes the removal fail if the entry has changed since it was read.
         version: entry
             .meta
             .as_ref()

@@ -1,6 +1,7 @@
-//! `docker events` for the whole cluster: what managers do, and what happens on every node.
+//! `docker events` for the cluster: the managers' events merged with those of every node.
 //!
-//! One loop for each listener, which follows the nodes as they come and go, and ends with the listener.
+//! Runs one loop per client, which follows nodes as they join and leave and ends when the client
+//! disconnects.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,44 +17,45 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::members::{LIST_WITHIN, Member, Members, Question, begin};
+use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, send};
 use super::names::{ENTRY_LABEL, TASK_LABEL};
 use super::progress::lines;
 use crate::Api;
-use crate::answer::{self, Refusal, Reply};
-use crate::call::{Call, Query};
+use crate::response::{self, ApiError, ApiResult};
+use crate::request::{ApiRequest, Query};
 use crate::fields::parse_time;
 use crate::filters::Filters;
 
-/// Events that may wait for a slow listener. After that the nodes wait, and in the end let go.
-const WAITING: usize = 1024;
-/// Before the list of nodes is read again, and a node is asked again whose events have ended.
-const PAUSE: Duration = Duration::from_secs(5);
-/// Most events of the past that one node tells.
+/// Events buffered for a slow client. Beyond that, backpressure reaches the nodes, which eventually
+/// close their streams.
+const QUEUE_MAX: usize = 1024;
+/// Interval for refreshing the node list and reconnecting to nodes whose streams ended.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of past events read from one node.
 const PAST_MAX: usize = 10_000;
 
-/// What a listener wants to hear, as each node is asked for it.
+/// A client's event filters, from which each node's request is built.
 #[derive(Clone)]
-struct Wanted {
+struct Subscription {
     filters: Filters,
-    /// This manager's node: it tells the cluster's own events too.
-    own: String,
+    /// ID of the local node, which also supplies the swarm-scoped events.
+    local_node_id: String,
 }
 
-impl Wanted {
-    /// `since` and `until` are nanoseconds since 1970.
-    fn question(
+impl Subscription {
+    /// Builds one node's request. `since` and `until` are nanoseconds since the Unix epoch.
+    fn request(
         &self,
         members: &Members,
         member: &Member,
         since: i128,
         until: Option<i128>,
-    ) -> Question {
+    ) -> NodeRequest {
         let mut filters = self.filters.clone();
         for kind in ["container", "volume", "network"] {
-            // "h2/web" is "web" there.
+            // On node h2, "h2/web" is named "web".
             let there = |name: &String| match members.split(name) {
-                (Some(at), own) if at.node.id == member.node.id => own.to_owned(),
+                (Some(at), name) if at.node.id == member.node.id => name.to_owned(),
                 _ => name.clone(),
             };
             let names: Vec<String> = self.filters.of(kind).iter().map(there).collect();
@@ -62,10 +64,10 @@ impl Wanted {
                 filters = filters.with(kind, &names);
             }
         }
-        if member.node.id != self.own {
+        if member.node.id != self.local_node_id {
             let local = |scope: &str| scope == "local";
             let none = !self.filters.any("scope", |scope| local(scope));
-            // A scope that nothing has: only this manager tells what is the cluster's.
+            // Only the local manager supplies swarm-scoped events. "none" matches nothing.
             filters = filters.with("scope", &[if none { "none" } else { "local" }]);
         }
         let query = Query::default()
@@ -75,11 +77,11 @@ impl Wanted {
             Some(until) => query.with("until", &seconds(until)),
             None => query,
         };
-        Question::get("/events").with(query)
+        NodeRequest::get("/events").with(query)
     }
 }
 
-/// "1700000000.000000001"
+/// Formats nanoseconds as fractional seconds: "1700000000.000000001".
 fn seconds(nanos: i128) -> String {
     let (whole, rest) = (
         nanos.div_euclid(1_000_000_000),
@@ -88,8 +90,8 @@ fn seconds(nanos: i128) -> String {
     format!("{whole}.{rest:09}")
 }
 
-/// An event as it is told here: with the name that a container has in the cluster, and its node.
-fn told(mut event: Value, member: &Member) -> Value {
+/// Adds the node and the container's cluster-wide name to a node's event.
+fn with_node(mut event: Value, member: &Member) -> Value {
     if event["scope"] != "local" {
         return event;
     }
@@ -119,29 +121,29 @@ fn line(event: &Value) -> Bytes {
     format!("{event}\n").into()
 }
 
-/// What nodes remember, in order.
+/// Fetches the past events of all nodes, ordered by time.
 async fn past(
     api: &Api,
-    wanted: &Wanted,
+    wanted: &Subscription,
     members: &Members,
     since: i128,
     until: i128,
-) -> Result<Vec<Value>, Refusal> {
-    let asked = members.ready().map(|member| async move {
-        let question = wanted.question(members, member, since, Some(until));
-        let answer = begin(api, member, question, LIST_WITHIN).await?;
-        let events = lines(answer)
+) -> Result<Vec<Value>, ApiError> {
+    let requests = members.ready().map(|member| async move {
+        let request = wanted.request(members, member, since, Some(until));
+        let response = send(api, member, request, LIST_TIMEOUT).await?;
+        let events = lines(response)
             .take(PAST_MAX)
-            .take_until(tokio::time::sleep(LIST_WITHIN));
-        let events: Vec<Value> = events.map(|event| told(event, member)).collect().await;
-        Ok::<_, Refusal>(events)
+            .take_until(tokio::time::sleep(LIST_TIMEOUT));
+        let events: Vec<Value> = events.map(|event| with_node(event, member)).collect().await;
+        Ok::<_, ApiError>(events)
     });
     let mut all = Vec::new();
-    for events in join_all(asked).await {
+    for events in join_all(requests).await {
         match events {
             Ok(events) => all.extend(events),
-            Err(refusal) if refusal.status.is_client_error() => return Err(refusal),
-            Err(refusal) => tracing::debug!(reason = refusal.message, "no events of a node"),
+            Err(error) if error.status.is_client_error() => return Err(error),
+            Err(error) => tracing::debug!(reason = error.message, "cannot read a node's events"),
         }
     }
     all.retain(|event| event["Type"].is_string());
@@ -149,60 +151,60 @@ async fn past(
     Ok(all)
 }
 
-/// Follows all nodes until nobody listens any more.
-async fn follow(api: Arc<Api>, wanted: Wanted, since: i128, events: mpsc::Sender<Value>) {
-    // Where each node was left, and those that are followed now.
-    let mut heard: HashMap<String, Option<i128>> = HashMap::new();
+/// Follows all nodes until the client disconnects.
+async fn follow(api: Arc<Api>, wanted: Subscription, since: i128, events: mpsc::Sender<Value>) {
+    // By node ID: the time at which to resume, or `None` while the node is being followed.
+    let mut resume_at: HashMap<String, Option<i128>> = HashMap::new();
     let mut followed = JoinSet::new();
     loop {
         if let Ok(members) = Members::of(&api).await {
             for member in members.ready() {
-                let from = match heard.insert(member.node.id.clone(), None) {
-                    // It is followed.
+                let from = match resume_at.insert(member.node.id.clone(), None) {
+                    // Already being followed.
                     Some(None) => continue,
                     Some(Some(last)) => last,
                     None => since,
                 };
-                let question = wanted.question(&members, member, from, None);
+                let request = wanted.request(&members, member, from, None);
                 let (api, member, events) = (Arc::clone(&api), member.clone(), events.clone());
                 followed.spawn(async move {
-                    let last = follow_node(&api, &member, question, from, &events).await;
+                    let last = follow_node(&api, &member, request, from, &events).await;
                     (member.node.id, last)
                 });
             }
         }
         tokio::select! {
             () = events.closed() => return,
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL) => {}
         }
         while let Some(ended) = followed.try_join_next() {
             if let Ok((node, last)) = ended {
-                heard.insert(node, Some(last));
+                resume_at.insert(node, Some(last));
             }
         }
     }
 }
 
-/// Passes on what a node tells, until it stops. Returns from when on it is to be asked again.
+/// Forwards a node's events until its stream ends. Returns the time at which to resume.
 async fn follow_node(
     api: &Api,
     member: &Member,
-    question: Question,
+    request: NodeRequest,
     since: i128,
     events: &mpsc::Sender<Value>,
 ) -> i128 {
     let mut last = since;
-    let Ok(answer) = begin(api, member, question, LIST_WITHIN).await else {
+    let Ok(response) = send(api, member, request, LIST_TIMEOUT).await else {
         return last;
     };
-    let mut lines = lines(answer);
+    let mut lines = lines(response);
     while let Some(event) = lines.next().await {
-        // The end of a connection is a line without one.
+        // A line without a type reports a broken connection.
         if !event["Type"].is_string() {
             break;
         }
         last = last.max(nanos(&event) + 1);
-        if events.send(told(event, member)).await.is_err() {
+        if events.send(with_node(event, member)).await.is_err() {
             break;
         }
     }
@@ -210,32 +212,32 @@ async fn follow_node(
 }
 
 /// `docker events`
-pub async fn stream(call: Call) -> Reply {
-    let time = |name: &str| -> Result<Option<i128>, Refusal> {
-        let at = parse_time(call.query.get(name)).map_err(Refusal::bad)?;
+pub async fn stream(req: ApiRequest) -> ApiResult {
+    let time = |name: &str| -> Result<Option<i128>, ApiError> {
+        let at = parse_time(req.query.get(name)).map_err(ApiError::bad_request)?;
         Ok(at.map(|at| i128::from(at.seconds) * 1_000_000_000 + i128::from(at.nanos)))
     };
     let (since, until) = (time("since")?, time("until")?);
-    let api = Arc::clone(&call.api);
+    let api = Arc::clone(&req.api);
     let members = Members::of(&api).await?;
-    let wanted = Wanted {
-        filters: call.filters()?,
-        own: api.local().info(InfoRequest {}).await?.into_inner().node_id,
+    let wanted = Subscription {
+        filters: req.filters()?,
+        local_node_id: api.local().info(InfoRequest {}).await?.into_inner().node_id,
     };
     let now = Timestamp::now().as_nanosecond();
-    let remembered = match since {
+    let history = match since {
         Some(since) => {
             let until = until.map_or(now, |until| until.min(now));
             past(&api, &wanted, &members, since, until).await?
         }
         None => Vec::new(),
     };
-    let remembered = futures::stream::iter(remembered).map(|event| line(&event));
+    let history = futures::stream::iter(history).map(|event| line(&event));
     let left = until.map(|until| u64::try_from(until - now).unwrap_or_default());
     if left == Some(0) {
-        return Ok(answer::stream("application/json", remembered));
+        return Ok(response::stream("application/json", history));
     }
-    let (events, live) = mpsc::channel(WAITING);
+    let (events, live) = mpsc::channel(QUEUE_MAX);
     tokio::spawn(follow(api, wanted, now + 1, events));
     let end = async move {
         match left {
@@ -244,8 +246,8 @@ pub async fn stream(call: Call) -> Reply {
         }
     };
     let live = ReceiverStream::new(live).map(|event| line(&event));
-    let all = remembered.chain(live.take_until(end.boxed()));
-    Ok(answer::stream("application/json", all))
+    let all = history.chain(live.take_until(end.boxed()));
+    Ok(response::stream("application/json", all))
 }
 
 #[cfg(test)]
@@ -256,28 +258,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_is_asked_for_its_own_and_one_for_what_is_the_clusters() {
+    fn only_the_local_manager_is_queried_for_swarm_events() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2")]);
-        let asked = |filters: &str, node: &str| {
-            let wanted = Wanted {
+        let filters_for = |filters: &str, node: &str| {
+            let wanted = Subscription {
                 filters: Filters::parse(filters).unwrap(),
-                own: "n1".to_owned(),
+                local_node_id: "n1".to_owned(),
             };
             let member = members.by_id(node).unwrap();
-            let question = wanted.question(&members, member, 1_500_000_000, None);
-            assert_eq!(question.query.get("since"), "1.500000000");
-            question.query.get("filters").to_owned()
+            let request = wanted.request(&members, member, 1_500_000_000, None);
+            assert_eq!(request.query.get("since"), "1.500000000");
+            request.query.get("filters").to_owned()
         };
-        assert_eq!(asked("", "n1"), "");
-        assert_eq!(asked("", "n2"), r#"{"scope":["local"]}"#);
+        assert_eq!(filters_for("", "n1"), "");
+        assert_eq!(filters_for("", "n2"), r#"{"scope":["local"]}"#);
         assert_eq!(
-            asked(r#"{"scope":["swarm"]}"#, "n2"),
+            filters_for(r#"{"scope":["swarm"]}"#, "n2"),
             r#"{"scope":["none"]}"#
         );
         let web = r#"{"container":["h1/web"]}"#;
-        assert_eq!(asked(web, "n1"), r#"{"container":["web"]}"#);
+        assert_eq!(filters_for(web, "n1"), r#"{"container":["web"]}"#);
         assert_eq!(
-            asked(web, "n2"),
+            filters_for(web, "n2"),
             r#"{"container":["h1/web"],"scope":["local"]}"#
         );
     }
@@ -288,7 +290,7 @@ mod tests {
         let named = |kind: &str, attributes: Value| {
             let event =
                 json!({"Type": kind, "scope": "local", "Actor": {"Attributes": attributes}});
-            let event = told(event, members.by_id("n2").unwrap());
+            let event = with_node(event, members.by_id("n2").unwrap());
             let attributes = &event["Actor"]["Attributes"];
             assert_eq!(attributes["node.name"], "h2");
             attributes["name"].as_str().unwrap().to_owned()

@@ -1,4 +1,4 @@
-//! Finds the node of a container, and of a process in one.
+//! Finds the node that has a given container or exec instance.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -7,39 +7,39 @@ use serde_json::Value;
 use swarm_proto::v1::ClusterContainer;
 
 use super::entries;
-use super::members::{LIST_WITHIN, Member, Members, Question, value, values};
-use super::names::{known, meant};
+use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json, fetch_all};
+use super::names::{known, best_match};
 use crate::Api;
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// Digits of a whole ID.
+/// Length of a full container ID.
 const ID_LEN: usize = 64;
 
-/// A container, and how its node calls it.
+/// A container and its location.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Where it is.
+    /// The container's node.
     pub member: Member,
-    /// Its ID, or its name there.
+    /// The container's ID, or its name on that node.
     pub reference: String,
-    /// Of one that was made for the cluster.
+    /// The entry, if this is a cluster container.
     pub entry: Option<ClusterContainer>,
 }
 
-fn missing(reference: &str, silent: &[&str]) -> Refusal {
-    let more = match silent {
+fn missing(reference: &str, unresponsive: &[&str]) -> ApiError {
+    let more = match unresponsive {
         [] => String::new(),
-        nodes => format!(" (no answer from {})", nodes.join(", ")),
+        nodes => format!(" (no response from {})", nodes.join(", ")),
     };
-    Refusal::missing(format!("No such container: {reference}{more}"))
+    ApiError::not_found(format!("No such container: {reference}{more}"))
 }
 
-/// The container that a person means: by a name that was given here, by "h2/name", by an ID or its beginning, or by a
-/// name that one node knows.
+/// Finds a container by cluster name, "node/name", ID, ID prefix, or a name that exists on exactly
+/// one node.
 ///
 /// # Errors
-/// There is none, or there are several; or this node is no manager.
-pub async fn container(api: &Api, reference: &str) -> Result<Found, Refusal> {
+/// Fails if no container or several containers match, or if this node is not a manager.
+pub async fn container(api: &Api, reference: &str) -> Result<Found, ApiError> {
     let (members, entries) = tokio::try_join!(Members::of(api), entries::all(api))?;
     let wanted = reference.trim_start_matches('/');
     if let Some(entry) = known(&entries, wanted) {
@@ -62,9 +62,9 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, Refusal> {
     if wanted.is_empty() {
         return Err(missing(reference, &[]));
     }
-    let question = Question::get(format!("/containers/{wanted}/json"));
+    let request = NodeRequest::get(format!("/containers/{wanted}/json"));
     if is_whole_id(wanted) {
-        let member = first(api, &members, &question).await;
+        let member = first(api, &members, &request).await;
         let member = member.ok_or_else(|| missing(reference, &[]))?;
         return Ok(Found {
             member: member.0.clone(),
@@ -73,22 +73,22 @@ pub async fn container(api: &Api, reference: &str) -> Result<Found, Refusal> {
         });
     }
     let mut found = Vec::new();
-    let mut silent = Vec::new();
-    for (member, told) in values(api, members.ready(), &question, LIST_WITHIN).await {
-        let text = |told: &Value, key: &str| told[key].as_str().unwrap_or_default().to_owned();
-        match told {
-            Ok(told) => {
-                let (id, name) = (text(&told, "Id"), text(&told, "Name"));
+    let mut unresponsive = Vec::new();
+    for (member, reply) in fetch_all(api, members.ready(), &request, LIST_TIMEOUT).await {
+        let text = |reply: &Value, key: &str| reply[key].as_str().unwrap_or_default().to_owned();
+        match reply {
+            Ok(reply) => {
+                let (id, name) = (text(&reply, "Id"), text(&reply, "Name"));
                 found.push(((member, id.clone()), id, name));
             }
-            Err(refusal) if refusal.status == StatusCode::NOT_FOUND => {}
-            // Several of its IDs begin so.
-            Err(refusal) if refusal.status == StatusCode::BAD_REQUEST => return Err(refusal),
-            Err(_) => silent.push(member.name.as_str()),
+            Err(error) if error.status == StatusCode::NOT_FOUND => {}
+            // The ID prefix is ambiguous on that node.
+            Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
+            Err(_) => unresponsive.push(member.name.as_str()),
         }
     }
-    let Some((member, id)) = meant(wanted, found)? else {
-        return Err(missing(reference, &silent));
+    let Some((member, id)) = best_match(wanted, found)? else {
+        return Err(missing(reference, &unresponsive));
     };
     Ok(Found {
         entry: known(&entries, &id).cloned(),
@@ -101,11 +101,11 @@ fn of_entry(
     members: &Members,
     entry: &ClusterContainer,
     reference: &str,
-) -> Result<Found, Refusal> {
+) -> Result<Found, ApiError> {
     let member = members.by_id(&entry.node_id);
     let member = member.ok_or_else(|| missing(reference, &[]))?;
     if !member.is_ready() {
-        return Err(Refusal::new(
+        return Err(ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             format!(
                 "container {} is on node {}, which is unreachable",
@@ -128,29 +128,30 @@ fn is_whole_id(reference: &str) -> bool {
     reference.len() == ID_LEN && reference.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The first node that knows something, with what it says. The others are not waited for.
+/// Sends a request to all ready nodes and returns the first successful response, without waiting
+/// for the others.
 pub async fn first<'a>(
     api: &'a Api,
     members: &'a Members,
-    question: &Question,
+    request: &NodeRequest,
 ) -> Option<(&'a Member, Value)> {
-    let asked = members.ready().map(|member| async move {
-        let told = value(api, member, question.clone(), LIST_WITHIN).await;
-        Some((member, told.ok()?))
+    let requests = members.ready().map(|member| async move {
+        let reply = fetch_json(api, member, request.clone(), LIST_TIMEOUT).await;
+        Some((member, reply.ok()?))
     });
-    let asked: FuturesUnordered<_> = asked.collect();
-    let mut told = std::pin::pin!(asked.filter_map(std::future::ready));
-    told.next().await
+    let requests: FuturesUnordered<_> = requests.collect();
+    let mut replies = std::pin::pin!(requests.filter_map(std::future::ready));
+    replies.next().await
 }
 
-/// The node that has a process which was made ready in a container.
+/// Finds the node that has an exec instance.
 ///
 /// # Errors
-/// None has it.
-pub async fn process(api: &Api, id: &str) -> Result<Member, Refusal> {
+/// Fails if no node has it.
+pub async fn exec_instance(api: &Api, id: &str) -> Result<Member, ApiError> {
     let members = Members::of(api).await?;
-    let question = Question::get(format!("/exec/{id}/json"));
-    let found = first(api, &members, &question).await;
+    let request = NodeRequest::get(format!("/exec/{id}/json"));
+    let found = first(api, &members, &request).await;
     let found = found.map(|(member, _)| member.clone());
-    found.ok_or_else(|| Refusal::missing(format!("No such exec instance: {id}")))
+    found.ok_or_else(|| ApiError::not_found(format!("No such exec instance: {id}")))
 }

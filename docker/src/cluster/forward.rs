@@ -1,4 +1,4 @@
-//! Passes a request on to a node as it is, and its answer back: also one that becomes a stream both ways.
+//! Proxies a request to a node and its response back, including upgraded connections.
 
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, HeaderName, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -9,76 +9,76 @@ use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
 use super::members::{Member, target, unreachable};
-use crate::answer::{Answer, Reply};
-use crate::call::Call;
+use crate::response::{ApiResponse, ApiResult};
+use crate::request::ApiRequest;
 use crate::hijack;
-use crate::nodes::ask;
+use crate::nodes::send_request;
 
-/// Headers of a connection, not of what is sent on it.
-const OF_CONNECTION: [HeaderName; 5] =
+/// Hop-by-hop headers, which are not forwarded.
+const HOP_BY_HOP: [HeaderName; 5] =
     [CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE];
 
-fn without_connection(mut headers: HeaderMap) -> HeaderMap {
-    for name in OF_CONNECTION {
+fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
+    for name in HOP_BY_HOP {
         headers.remove(name);
     }
     headers
 }
 
-/// Asks a node what the client has asked, at another path.
+/// Forwards the client's request to `path` on a node.
 ///
 /// # Errors
-/// The node cannot be reached. What it refuses itself is its answer.
-pub async fn pass(mut call: Call, member: &Member, path: &str) -> Reply {
-    let path = format!("/v{}/{}", call.version, path.trim_start_matches('/'));
-    let uri = target(&path, &call.query)?;
-    let upgrade = call.upgrade.take();
-    let mut request = Request::new(call.body);
-    *request.method_mut() = call.method;
+/// Fails if the node is unreachable. The node's own errors are passed through as responses.
+pub async fn forward(mut req: ApiRequest, member: &Member, path: &str) -> ApiResult {
+    let path = format!("/v{}/{}", req.version, path.trim_start_matches('/'));
+    let uri = target(&path, &req.query)?;
+    let upgrade = req.upgrade.take();
+    let mut request = Request::new(req.body);
+    *request.method_mut() = req.method;
     *request.uri_mut() = uri;
-    *request.headers_mut() = without_connection(call.headers);
+    *request.headers_mut() = without_hop_by_hop(req.headers);
     if upgrade.is_some() {
         let headers = request.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static("tcp"));
     }
-    let answer = ask(call.api.connections()?, &member.node.id, request).await;
-    let answer = answer.map_err(|refusal| unreachable(member, refusal))?;
-    Ok(match (answer.status(), upgrade) {
-        (StatusCode::SWITCHING_PROTOCOLS, Some(client)) => joined(answer, client),
-        _ => back(answer),
+    let response = send_request(req.api.connections()?, &member.node.id, request).await;
+    let response = response.map_err(|error| unreachable(member, error))?;
+    Ok(match (response.status(), upgrade) {
+        (StatusCode::SWITCHING_PROTOCOLS, Some(client)) => splice(response, client),
+        _ => relay_response(response),
     })
 }
 
-/// A node's answer as ours.
+/// Converts a node's response into a response for the client.
 #[must_use]
-pub fn back(answer: Response<Incoming>) -> Answer {
-    let (parts, body) = answer.into_parts();
+pub fn relay_response(response: Response<Incoming>) -> ApiResponse {
+    let (parts, body) = response.into_parts();
     let mut ours = Response::new(body.map_err(Into::into).boxed_unsync());
     *ours.status_mut() = parts.status;
-    *ours.headers_mut() = without_connection(parts.headers);
+    *ours.headers_mut() = without_hop_by_hop(parts.headers);
     ours
 }
 
-/// Both connections become one. Each end may stop to write before the other does.
-fn joined(mut answer: Response<Incoming>, client: OnUpgrade) -> Answer {
-    let node = hyper::upgrade::on(&mut answer);
+/// Splices the two upgraded connections. Either side may half-close first.
+fn splice(mut response: Response<Incoming>, client: OnUpgrade) -> ApiResponse {
+    let node = hyper::upgrade::on(&mut response);
     tokio::spawn(async move {
         let (client, node) = match tokio::try_join!(client, node) {
             Ok(both) => both,
             Err(error) => {
-                tracing::debug!(%error, "a stream has ended before it began");
+                tracing::debug!(%error, "cannot upgrade a forwarded connection");
                 return;
             }
         };
         let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
         if let Err(error) = copy_bidirectional(&mut client, &mut node).await {
-            // One of them has gone, as people do.
-            tracing::debug!(%error, "a stream has broken off");
+            // One side disconnected, which is routine.
+            tracing::debug!(%error, "a forwarded stream was interrupted");
         }
     });
     let mut ours = hijack::upgraded();
-    for (name, value) in &without_connection(answer.headers().clone()) {
+    for (name, value) in &without_hop_by_hop(response.headers().clone()) {
         ours.headers_mut().insert(name, value.clone());
     }
     ours

@@ -1,4 +1,4 @@
-//! `docker image` for the whole cluster: what is pulled, loaded, tagged or removed is so on every node.
+//! `docker image` for the cluster: pull, load, tag and remove act on every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,38 +9,39 @@ use serde_json::{Value, json};
 
 use super::containers::pruned;
 use super::find::first;
-use super::forward::back;
-use super::members::{ACT_WITHIN, LIST_WITHIN, Member, Members, Question, begin, values};
+use super::forward::relay_response;
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, send, fetch_all};
 use super::progress::{self, lines};
 use crate::Api;
-use crate::answer::{Refusal, Reply, empty, ok};
-use crate::call::{Call, Query};
+use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::request::{ApiRequest, Query};
 
-/// `docker images`: an image that several nodes have is one.
-pub async fn list(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::get("/images/json").with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, LIST_WITHIN).await;
-    ok(&merged(answered(told)?).into())
+/// `docker images`. An image that is on several nodes is listed once.
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::get("/images/json").with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await;
+    ok(&merged(successes(replies)?).into())
 }
 
-/// What nodes have listed. One that is silent, or does not know what a filter names, lists nothing.
+/// Collects the successful responses, skipping nodes that are unreachable or lack an object named
+/// by a filter.
 ///
 /// # Errors
-/// A node says that the question makes no sense.
-pub fn answered(told: Vec<(&Member, Result<Value, Refusal>)>) -> Result<Vec<Value>, Refusal> {
+/// Fails if a node rejects the request as invalid.
+pub fn successes(replies: Vec<(&Member, Result<Value, ApiError>)>) -> Result<Vec<Value>, ApiError> {
     let mut all = Vec::new();
-    for (member, told) in told {
-        match told {
-            Ok(told) => all.push(told),
-            Err(refusal) if refusal.status == StatusCode::BAD_REQUEST => return Err(refusal),
-            Err(refusal) => tracing::debug!(node = member.name, reason = refusal.message, "silent"),
+    for (member, reply) in replies {
+        match reply {
+            Ok(reply) => all.push(reply),
+            Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
+            Err(error) => tracing::debug!(node = member.name, reason = error.message, "cannot list a node's images"),
         }
     }
     Ok(all)
 }
 
-/// Lists of images as one, newest first.
+/// Merges image lists by ID, newest first.
 #[must_use]
 pub fn merged(lists: Vec<Value>) -> Vec<Value> {
     let mut all: Vec<Value> = Vec::new();
@@ -69,142 +70,142 @@ pub fn merged(lists: Vec<Value>) -> Vec<Value> {
     all
 }
 
-/// `docker image inspect` and `docker history`: of any node that has it.
-pub async fn inspect(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::get(format!("/{}", call.path)).with(call.query.clone());
-    match first(&call.api, &members, &question).await {
-        Some((_, told)) => ok(&told),
-        None => Err(missing(call.variable("name"))),
+/// `docker image inspect` and `docker history`, from any node that has the image.
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::get(format!("/{}", req.path)).with(req.query.clone());
+    match first(&req.api, &members, &request).await {
+        Some((_, reply)) => ok(&reply),
+        None => Err(missing(req.variable("name"))),
     }
 }
 
-fn missing(image: &str) -> Refusal {
-    Refusal::missing(format!("No such image: {image}"))
+fn missing(image: &str) -> ApiError {
+    ApiError::not_found(format!("No such image: {image}"))
 }
 
-/// `docker save`: of a node that has all of them.
-pub async fn save(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let mut refused = missing(call.variable("name"));
+/// `docker save`, from a node that has all requested images.
+pub async fn save(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let mut refused = missing(req.variable("name"));
     for member in members.ready() {
-        let question = Question::get(format!("/{}", call.path)).with(call.query.clone());
-        match begin(&call.api, member, question, ACT_WITHIN).await {
-            Ok(answer) => return Ok(back(answer)),
-            Err(refusal) => refused = refusal,
+        let request = NodeRequest::get(format!("/{}", req.path)).with(req.query.clone());
+        match send(&req.api, member, request, ACTION_TIMEOUT).await {
+            Ok(response) => return Ok(relay_response(response)),
+            Err(error) => refused = error,
         }
     }
     Err(refused)
 }
 
-/// For a registry, as the client has sent them.
-fn credentials(call: &Call) -> HeaderMap {
+/// Returns the client's registry credentials header.
+fn credentials(req: &ApiRequest) -> HeaderMap {
     let name = HeaderName::from_static("x-registry-auth");
-    let given = call.headers.get(&name).cloned();
+    let given = req.headers.get(&name).cloned();
     given
         .into_iter()
         .map(|value| (name.clone(), value))
         .collect()
 }
 
-/// `docker push`: whichever node has it.
-pub async fn push(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let mut refused = missing(call.variable("name"));
+/// `docker push`, from any node that has the image.
+pub async fn push(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let mut refused = missing(req.variable("name"));
     for member in members.ready() {
-        let mut question = Question::post(format!("/{}", call.path), None).with(call.query.clone());
-        question.headers = credentials(&call);
-        match begin(&call.api, member, question, ACT_WITHIN).await {
-            Ok(answer) => return Ok(back(answer)),
-            Err(refusal) => refused = refusal,
+        let mut request = NodeRequest::post(format!("/{}", req.path), None).with(req.query.clone());
+        request.headers = credentials(&req);
+        match send(&req.api, member, request, ACTION_TIMEOUT).await {
+            Ok(response) => return Ok(relay_response(response)),
+            Err(error) => refused = error,
         }
     }
     Err(refused)
 }
 
-/// Lets one node pull an image.
+/// Pulls an image on one node.
 ///
 /// # Errors
-/// Why it does not.
+/// Fails if the node is unreachable or the pull fails.
 pub async fn fetch(
     api: &Api,
     member: &Member,
     image: &str,
     auth: &HeaderMap,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let query = Query::default().with("fromImage", image);
-    let mut question = Question::post("/images/create", None).with(query);
-    question.headers.clone_from(auth);
-    let mut told = lines(begin(api, member, question, ACT_WITHIN).await?);
-    while let Some(line) = told.next().await {
+    let mut request = NodeRequest::post("/images/create", None).with(query);
+    request.headers.clone_from(auth);
+    let mut progress_lines = lines(send(api, member, request, ACTION_TIMEOUT).await?);
+    while let Some(line) = progress_lines.next().await {
         if let Some(error) = line["error"].as_str() {
-            return Err(Refusal::internal(error));
+            return Err(ApiError::internal(error));
         }
     }
     Ok(())
 }
 
 /// `docker pull`, on every node
-pub async fn pull(call: Call) -> Reply {
-    let (image, tag) = (call.query.get("fromImage"), call.query.get("tag"));
+pub async fn pull(req: ApiRequest) -> ApiResult {
+    let (image, tag) = (req.query.get("fromImage"), req.query.get("tag"));
     let name = match tag {
         _ if image.is_empty() => {
-            return Err(Refusal::unsupported(
-                "importing an image on all nodes is not supported by this engine: import it at one, and give the others what docker save writes",
+            return Err(ApiError::unsupported(
+                "importing an image on all nodes is not supported by this engine: import it on one node, then use docker save and docker load",
             ));
         }
         "" => image.to_owned(),
         digest if digest.contains(':') => format!("{image}@{digest}"),
         tag => format!("{image}:{tag}"),
     };
-    let members = Members::of(&call.api).await?;
-    let mut question = Question::post("/images/create", None).with(call.query.clone());
-    question.headers = credentials(&call);
+    let members = Members::of(&req.api).await?;
+    let mut request = NodeRequest::post("/images/create", None).with(req.query.clone());
+    request.headers = credentials(&req);
     let begun = members.ready().map(|member| {
-        let question = question.clone();
-        let api = &call.api;
+        let request = request.clone();
+        let api = &req.api;
         async move {
             (
                 member.clone(),
-                begin(api, member, question, ACT_WITHIN).await,
+                send(api, member, request, ACTION_TIMEOUT).await,
             )
         }
     });
     let begun = join_all(begun).await;
-    progress::answer(&format!("Pulling {name}"), begun, &members)
+    progress::respond(&format!("Pulling {name}"), begun, &members)
 }
 
 /// `docker load`, on every node
-pub async fn load(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let (api, query) = (call.api.clone(), call.query.clone());
-    let begun = progress::to_all(&api, &members, "/images/load", &query, call.body()).await?;
-    progress::answer("Loading", begun, &members)
+pub async fn load(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let (api, query) = (req.api.clone(), req.query.clone());
+    let begun = progress::to_all(&api, &members, "/images/load", &query, req.body()).await?;
+    progress::respond("Loading", begun, &members)
 }
 
 /// `docker tag`, on every node that has the image
-pub async fn tag(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::post(format!("/{}", call.path), None).with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
-    done_by_holders(told, call.variable("name"))?;
+pub async fn tag(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::post(format!("/{}", req.path), None).with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
+    done_by_holders(replies, req.variable("name"))?;
     Ok(empty(StatusCode::CREATED))
 }
 
-/// What the nodes say that have an image. Those that do not have it have nothing to do.
+/// Collects the results from the nodes that have the image, ignoring nodes that lack it.
 fn done_by_holders(
-    told: Vec<(&Member, Result<Value, Refusal>)>,
+    replies: Vec<(&Member, Result<Value, ApiError>)>,
     image: &str,
-) -> Result<Vec<Value>, Refusal> {
+) -> Result<Vec<Value>, ApiError> {
     let (mut done, mut failed) = (Vec::new(), BTreeMap::new());
     let mut status = StatusCode::INTERNAL_SERVER_ERROR;
-    for (member, told) in told {
-        match told {
-            Ok(told) => done.push(told),
-            Err(refusal) if refusal.status == StatusCode::NOT_FOUND => {}
-            Err(refusal) => {
-                status = refusal.status;
-                failed.insert(member.name.as_str(), refusal.message);
+    for (member, reply) in replies {
+        match reply {
+            Ok(reply) => done.push(reply),
+            Err(error) if error.status == StatusCode::NOT_FOUND => {}
+            Err(error) => {
+                status = error.status;
+                failed.insert(member.name.as_str(), error.message);
             }
         }
     }
@@ -221,20 +222,20 @@ fn done_by_holders(
         1 => format!("{failed} (done on 1 other node)"),
         others => format!("{failed} (done on {others} other nodes)"),
     };
-    Err(Refusal::new(status, message))
+    Err(ApiError::new(status, message))
 }
 
 /// `docker rmi`, on every node that has the image
-pub async fn remove(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question {
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest {
         method: Method::DELETE,
-        ..Question::get(format!("/{}", call.path)).with(call.query.clone())
+        ..NodeRequest::get(format!("/{}", req.path)).with(req.query.clone())
     };
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
-    let told = done_by_holders(told, call.variable("name"))?;
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
+    let replies = done_by_holders(replies, req.variable("name"))?;
     let mut seen = BTreeSet::new();
-    let steps = told
+    let steps = replies
         .iter()
         .flat_map(|steps| steps.as_array().into_iter().flatten());
     let steps = steps.filter(|step| seen.insert(step.to_string()));
@@ -242,16 +243,16 @@ pub async fn remove(call: Call) -> Reply {
 }
 
 /// `docker image prune`
-pub async fn prune(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::post("/images/prune", None).with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
-    let mut told = pruned(told, "ImagesDeleted", |_, step| step.clone())?;
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::post("/images/prune", None).with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
+    let mut reply = pruned(replies, "ImagesDeleted", |_, step| step.clone())?;
     let mut seen = BTreeSet::new();
-    if let Some(steps) = told["ImagesDeleted"].as_array_mut() {
+    if let Some(steps) = reply["ImagesDeleted"].as_array_mut() {
         steps.retain(|step| seen.insert(step.to_string()));
     }
-    ok(&told)
+    ok(&reply)
 }
 
 #[cfg(test)]
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_of_several_nodes_is_one() {
+    fn an_image_on_several_nodes_is_listed_once() {
         let image = |id: &str, tag: &str, made: i64| json!({"Id": id, "RepoTags": [tag], "RepoDigests": null, "Created": made, "Containers": 1});
         let lists = vec![
             json!([image("a", "nginx:1", 1)]),
@@ -277,21 +278,21 @@ mod tests {
     #[test]
     fn nodes_that_fail_are_named_and_those_without_the_image_are_not() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2"), node("n3", "h3")]);
-        let told = |results: [Result<Value, Refusal>; 3]| {
-            let told = members.iter().zip(results).collect();
-            done_by_holders(told, "nginx").map_err(|refusal| refusal.message)
+        let outcome = |results: [Result<Value, ApiError>; 3]| {
+            let replies = members.iter().zip(results).collect();
+            done_by_holders(replies, "nginx").map_err(|error| error.message)
         };
-        let absent = || Err(Refusal::missing("No such image"));
-        let used = || Err(Refusal::new(StatusCode::CONFLICT, "it is in use"));
+        let absent = || Err(ApiError::not_found("No such image"));
+        let used = || Err(ApiError::new(StatusCode::CONFLICT, "it is in use"));
         assert_eq!(
-            told([absent(), absent(), absent()]),
+            outcome([absent(), absent(), absent()]),
             Err("No such image: nginx".to_owned())
         );
         assert_eq!(
-            told([absent(), Ok(Value::Null), absent()]),
+            outcome([absent(), Ok(Value::Null), absent()]),
             Ok(vec![Value::Null])
         );
-        let failed = told([used(), Ok(Value::Null), absent()]).unwrap_err();
+        let failed = outcome([used(), Ok(Value::Null), absent()]).unwrap_err();
         assert_eq!(failed, "h1: it is in use (done on 1 other node)");
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes of the cluster, and questions to many of them at once.
+//! The cluster's nodes, and requests to one or many of them.
 
 use std::time::Duration;
 
@@ -13,38 +13,38 @@ use serde_json::Value;
 use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
 
 use crate::Api;
-use crate::answer::Refusal;
-use crate::call::Query;
-use crate::nodes::ask;
+use crate::response::ApiError;
+use crate::request::Query;
+use crate::nodes::send_request;
 
-/// How long a list waits for a node. One that is longer silent is shown as unreachable.
-pub const LIST_WITHIN: Duration = Duration::from_secs(5);
-/// How long an action of a node may take that answers when it is done.
-pub const ACT_WITHIN: Duration = Duration::from_secs(120);
-/// Nodes that are asked at once.
-pub(super) const AT_ONCE: usize = 128;
-/// Largest JSON that a node may answer with.
+/// Timeout for listing a node's objects. A slower node is shown as unreachable.
+pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for an action that responds only when it is complete.
+pub const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum number of nodes queried concurrently.
+pub(super) const CONCURRENCY_MAX: usize = 128;
+/// Maximum size of a node's JSON response in bytes.
 const JSON_MAX: usize = 64 << 20;
 
-/// A node, as people see it here.
+/// A node with its display name.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// What the managers know of it.
+    /// The node object from the store.
     pub node: Node,
-    /// Its host's name; its ID if another node has the same.
+    /// The hostname, or the node ID if the hostname is not unique.
     pub name: String,
 }
 
 impl Member {
-    /// The address that others reach it at.
+    /// Returns the node's advertised IP address.
     #[must_use]
     pub fn ip(&self) -> &str {
         self.node.status.as_ref().map_or("", |status| &status.addr)
     }
 
-    /// Why it takes no containers, if it does not.
+    /// Returns why the node accepts no containers, or `None` if it accepts them.
     #[must_use]
-    pub fn closed(&self) -> Option<&'static str> {
+    pub fn unavailable_reason(&self) -> Option<&'static str> {
         let spec = self.node.spec.as_ref();
         let availability = spec.map_or(NodeAvailability::Active, |spec| spec.availability());
         match availability {
@@ -55,34 +55,34 @@ impl Member {
         }
     }
 
-    /// The managers hear of it.
+    /// Returns whether the node's state is ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let status = self.node.status.as_ref();
         status.is_some_and(|status| status.state() == NodeState::Ready)
     }
 
-    /// "manager" or "worker".
+    /// Returns the node's role.
     #[must_use]
     pub fn role(&self) -> NodeRole {
         self.node.role()
     }
 }
 
-/// All nodes, by name.
+/// All nodes, sorted by name.
 #[derive(Clone, Debug)]
 pub struct Members(Vec<Member>);
 
 impl Members {
-    /// As the managers know them.
+    /// Fetches the node list from the managers.
     ///
     /// # Errors
-    /// This node is no manager, or there is no leader.
-    pub async fn of(api: &Api) -> Result<Self, Refusal> {
+    /// Fails if this node is not a manager or there is no leader.
+    pub async fn of(api: &Api) -> Result<Self, ApiError> {
         Ok(Self::new(api.nodes(ListNodesRequest::default()).await?))
     }
 
-    /// From the managers' list.
+    /// Names and sorts the given nodes.
     #[must_use]
     pub fn new(nodes: Vec<Node>) -> Self {
         let hostname = |node: &Node| {
@@ -104,23 +104,23 @@ impl Members {
         Self(members)
     }
 
-    /// All of them.
+    /// Iterates over all nodes.
     pub fn iter(&self) -> std::slice::Iter<'_, Member> {
         self.0.iter()
     }
 
-    /// Those that can be asked.
+    /// Iterates over the ready nodes.
     pub fn ready(&self) -> impl Iterator<Item = &Member> {
         self.iter().filter(|member| member.is_ready())
     }
 
-    /// By its whole ID.
+    /// Finds a node by its full ID.
     #[must_use]
     pub fn by_id(&self, id: &str) -> Option<&Member> {
         self.iter().find(|member| member.node.id == id)
     }
 
-    /// "h2/data" is "data" of the node h2.
+    /// Splits "h2/data" into node h2 and "data". Other references are returned unchanged.
     #[must_use]
     pub fn split<'a>(&self, reference: &'a str) -> (Option<&Member>, &'a str) {
         let parts = reference.split_once('/');
@@ -138,23 +138,23 @@ impl Members {
     }
 }
 
-/// A question to a node.
+/// A request to a node's Docker API.
 #[derive(Clone, Debug)]
-pub struct Question {
-    /// GET unless said otherwise.
+pub struct NodeRequest {
+    /// The HTTP method.
     pub method: Method,
-    /// "/containers/json"
+    /// The path, such as "/containers/json".
     pub path: String,
-    /// After the question mark.
+    /// The query parameters.
     pub query: Query,
-    /// As the client sent them, where they matter.
+    /// Client headers to pass on.
     pub headers: HeaderMap,
-    /// JSON; `None` for no body.
+    /// The JSON body, if any.
     pub body: Option<Value>,
 }
 
-impl Question {
-    /// What is at a path.
+impl NodeRequest {
+    /// Creates a GET request.
     pub fn get(path: impl Into<String>) -> Self {
         Self {
             method: Method::GET,
@@ -165,7 +165,7 @@ impl Question {
         }
     }
 
-    /// An action, with its details.
+    /// Creates a POST request.
     pub fn post(path: impl Into<String>, body: Option<Value>) -> Self {
         Self {
             method: Method::POST,
@@ -174,13 +174,13 @@ impl Question {
         }
     }
 
-    /// With a query.
+    /// Sets the query parameters.
     #[must_use]
     pub fn with(self, query: Query) -> Self {
         Self { query, ..self }
     }
 
-    fn request(self) -> Result<Request<Full<Bytes>>, Refusal> {
+    fn into_http(self) -> Result<Request<Full<Bytes>>, ApiError> {
         let uri = target(&self.path, &self.query);
         let body = self.body.map(|body| body.to_string());
         let mut request = Request::new(Full::new(Bytes::from(body.clone().unwrap_or_default())));
@@ -195,9 +195,9 @@ impl Question {
     }
 }
 
-/// Path and query as they are sent.
-pub(super) fn target(path: &str, query: &Query) -> Result<http::Uri, Refusal> {
-    /// What a path cannot have as it is.
+/// Encodes a path and query as a request URI.
+pub(super) fn target(path: &str, query: &Query) -> Result<http::Uri, ApiError> {
+    /// Characters that must be percent-encoded in a path.
     const SPECIAL: &percent_encoding::AsciiSet = &percent_encoding::CONTROLS
         .add(b' ')
         .add(b'"')
@@ -214,105 +214,105 @@ pub(super) fn target(path: &str, query: &Query) -> Result<http::Uri, Refusal> {
         query if query.is_empty() => path,
         query => format!("{path}?{query}"),
     };
-    (text.parse()).map_err(|_| Refusal::bad(format!("{text:?} is no path of a request")))
+    (text.parse()).map_err(|_| ApiError::bad_request(format!("invalid request path {text:?}")))
 }
 
-/// Asks one node, and returns the beginning of its answer. A refusal of the node is one of ours.
+/// Sends a request to one node and returns once the response headers arrive.
 ///
 /// # Errors
-/// It refuses, cannot be reached, or has not begun to answer in time.
-pub async fn begin(
+/// Fails if the node returns an error status, is unreachable, or does not respond in time.
+pub async fn send(
     api: &Api,
     member: &Member,
-    question: Question,
+    request: NodeRequest,
     within: Duration,
-) -> Result<http::Response<Incoming>, Refusal> {
-    sent(api, member, question.request()?, within).await
+) -> Result<http::Response<Incoming>, ApiError> {
+    send_http(api, member, request.into_http()?, within).await
 }
 
-/// As [`begin`], with any body.
+/// Like [`send`], but with an arbitrary body.
 ///
 /// # Errors
-/// As for [`begin`].
-pub async fn sent<B>(
+/// Fails like [`send`].
+pub async fn send_http<B>(
     api: &Api,
     member: &Member,
     request: Request<B>,
     within: Duration,
-) -> Result<http::Response<Incoming>, Refusal>
+) -> Result<http::Response<Incoming>, ApiError>
 where
     B: hyper::body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<tower::BoxError>,
 {
-    let asked = ask(api.connections()?, &member.node.id, request);
-    let answer = tokio::time::timeout(within, asked).await;
-    let answer = answer.map_err(|_| silent(member))?;
-    let answer = answer.map_err(|refusal| unreachable(member, refusal))?;
-    match answer.status() {
+    let requests = send_request(api.connections()?, &member.node.id, request);
+    let response = tokio::time::timeout(within, requests).await;
+    let response = response.map_err(|_| timed_out(member))?;
+    let response = response.map_err(|error| unreachable(member, error))?;
+    match response.status() {
         status if status.is_client_error() || status.is_server_error() => {
-            let told = tokio::time::timeout(within, json(answer)).await;
-            let told = told.map_err(|_| silent(member))?.unwrap_or_default();
-            let message = told["message"].as_str().unwrap_or("it does not say why");
-            Err(Refusal::new(status, message))
+            let reply = tokio::time::timeout(within, json(response)).await;
+            let reply = reply.map_err(|_| timed_out(member))?.unwrap_or_default();
+            let message = reply["message"].as_str().unwrap_or("the node returned an error without a message");
+            Err(ApiError::new(status, message))
         }
-        _ => Ok(answer),
+        _ => Ok(response),
     }
 }
 
-/// Asks one node, and returns what it answers.
+/// Sends a request to one node and parses the JSON response.
 ///
 /// # Errors
-/// As for [`begin`]; or the answer is no JSON.
-pub async fn value(
+/// Fails like [`send`], or if the response is not JSON.
+pub async fn fetch_json(
     api: &Api,
     member: &Member,
-    question: Question,
+    request: NodeRequest,
     within: Duration,
-) -> Result<Value, Refusal> {
-    let answer = begin(api, member, question, within).await?;
-    let told = tokio::time::timeout(within, json(answer)).await;
-    told.map_err(|_| silent(member))?
+) -> Result<Value, ApiError> {
+    let response = send(api, member, request, within).await?;
+    let reply = tokio::time::timeout(within, json(response)).await;
+    reply.map_err(|_| timed_out(member))?
 }
 
-/// Asks these nodes at the same time. None of them holds up the others for longer than `within`.
-pub fn values<'a>(
+/// Queries the given nodes concurrently, applying the timeout `within` to each.
+pub fn fetch_all<'a>(
     api: &'a Api,
     members: impl IntoIterator<Item = &'a Member>,
-    question: &Question,
+    request: &NodeRequest,
     within: Duration,
-) -> BoxFuture<'a, Vec<(&'a Member, Result<Value, Refusal>)>> {
-    let asked = members.into_iter().map(|member| {
-        let question = question.clone();
-        async move { (member, value(api, member, question, within).await) }.boxed()
+) -> BoxFuture<'a, Vec<(&'a Member, Result<Value, ApiError>)>> {
+    let requests = members.into_iter().map(|member| {
+        let request = request.clone();
+        async move { (member, fetch_json(api, member, request, within).await) }.boxed()
     });
-    let asked: Vec<_> = asked.collect();
-    stream::iter(asked).buffered(AT_ONCE).collect().boxed()
+    let requests: Vec<_> = requests.collect();
+    stream::iter(requests).buffered(CONCURRENCY_MAX).collect().boxed()
 }
 
-fn silent(member: &Member) -> Refusal {
-    Refusal::new(
+fn timed_out(member: &Member) -> ApiError {
+    ApiError::new(
         StatusCode::GATEWAY_TIMEOUT,
-        format!("node {} does not answer", member.name),
+        format!("node {} did not respond in time", member.name),
     )
 }
 
-/// The node cannot be reached: whatever the connection says, the name of the node comes first.
-pub(super) fn unreachable(member: &Member, refusal: Refusal) -> Refusal {
-    Refusal::new(
+/// Wraps a connection error in a 503 error that names the node.
+pub(super) fn unreachable(member: &Member, error: ApiError) -> ApiError {
+    ApiError::new(
         StatusCode::SERVICE_UNAVAILABLE,
-        format!("node {} is unreachable: {}", member.name, refusal.message),
+        format!("node {} is unreachable: {}", member.name, error.message),
     )
 }
 
-async fn json(answer: http::Response<Incoming>) -> Result<Value, Refusal> {
-    let broken = |why: String| Refusal::internal(format!("the answer of a node: {why}"));
-    let mut body = answer.into_body();
+async fn json(response: http::Response<Incoming>) -> Result<Value, ApiError> {
+    let broken = |why: String| ApiError::internal(format!("invalid response from a node: {why}"));
+    let mut body = response.into_body();
     let mut whole = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| broken(error.to_string()))?;
         let data = frame.into_data().unwrap_or_default();
         if whole.len() + data.len() > JSON_MAX {
-            return Err(broken(format!("it has more than {JSON_MAX} bytes")));
+            return Err(broken(format!("larger than {JSON_MAX} bytes")));
         }
         whole.extend_from_slice(&data);
     }
@@ -328,7 +328,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// A node that is ready, with an ID and the name of its host.
+    /// Builds a ready node with the given ID and hostname.
     pub fn node(id: &str, hostname: &str) -> Node {
         Node {
             id: id.to_owned(),
@@ -346,7 +346,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nodes_have_their_hosts_names_unless_two_have_the_same() {
+    fn nodes_are_named_by_hostname_unless_it_is_shared() {
         let members = Members::new(vec![node("n1", "h2"), node("n2", "h1"), node("n3", "h1")]);
         let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
         assert_eq!(names, ["h2", "n2", "n3"]);
@@ -362,7 +362,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn paths_and_queries_are_sent_as_they_were_read() {
+    fn paths_and_queries_are_encoded_again() {
         let query = Query::parse("name=a%20b&x=%26");
         let uri = target("/containers/a b%/json", &query).unwrap();
         assert_eq!(uri, "/containers/a%20b%25/json?name=a+b&x=%26");

@@ -1,7 +1,7 @@
-//! What containers are called for the whole cluster, and which one a person means. Pure.
+//! Cluster-wide container names and their resolution. Pure.
 //!
-//! A container that was made for the cluster has its name alone: "web". One that was made at its node has the node's name
-//! before its own: "h2/web". Those of services have names that no other has.
+//! A cluster container has a plain name: "web". A container created directly on a node is prefixed
+//! with the node's name: "h2/web". Task containers already have unique names.
 
 use http::StatusCode;
 use serde_json::{Map, Value, json};
@@ -9,14 +9,15 @@ use swarm_proto::id::docker_id;
 use swarm_proto::v1::ClusterContainer;
 
 use super::members::Member;
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// The label by which a container belongs to its entry in the managers' state.
+/// The label that links a container to its entry in the store.
 pub const ENTRY_LABEL: &str = "com.docker.swarm.id";
-/// The containers of services have it.
+/// The label that marks a task's container.
 pub const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
-/// The entry of a container that a node tells of; none if it was made at its node.
+/// Finds the entry of a container that a node reported. `None` if it was created directly on the
+/// node.
 #[must_use]
 pub fn entry_of<'a>(
     entries: &'a [ClusterContainer],
@@ -27,35 +28,37 @@ pub fn entry_of<'a>(
     let label = labels[ENTRY_LABEL].as_str();
     let mut entries = entries.iter().filter(|entry| entry.node_id == node_id);
     entries.find(|entry| match entry.docker_id.as_str() {
-        // Its maker has not come back to say so.
+        // The ID is not recorded yet, so match by label.
         "" => label == Some(&entry.id),
         known => known == docker_id,
     })
 }
 
-/// "/web", "/h2/web": as lists and `docker inspect` have it. `own` is the name at the node.
+/// Returns the name shown in lists and `docker inspect`, such as "/web" or "/h2/web". `local_name`
+/// is the name on the node.
 #[must_use]
 pub fn shown(
     entry: Option<&ClusterContainer>,
     member: &Member,
-    own: &str,
+    local_name: &str,
     labels: &Value,
 ) -> String {
-    let own = own.trim_start_matches('/');
+    let local_name = local_name.trim_start_matches('/');
     match entry {
         Some(entry) => format!("/{}", entry.name),
-        None if labels.get(TASK_LABEL).is_some() => format!("/{own}"),
-        None => format!("/{}/{own}", member.name),
+        None if labels.get(TASK_LABEL).is_some() => format!("/{local_name}"),
+        None => format!("/{}/{local_name}", member.name),
     }
 }
 
-/// A container in the cluster's list: its name there, and the address of its node where its node says "everywhere".
+/// Rewrites a node's list item for the cluster: sets the cluster-wide name, and replaces 0.0.0.0 in
+/// ports with the node's address.
 #[must_use]
 pub fn line(mut line: Value, entries: &[ClusterContainer], member: &Member) -> Value {
     let id = line["Id"].as_str().unwrap_or_default();
     let entry = entry_of(entries, &member.node.id, id, &line["Labels"]);
-    let own = line["Names"][0].as_str().unwrap_or_default();
-    let name = shown(entry, member, own, &line["Labels"]);
+    let local_name = line["Names"][0].as_str().unwrap_or_default();
+    let name = shown(entry, member, local_name, &line["Labels"]);
     line["Names"] = json!([name]);
     for port in line["Ports"].as_array_mut().into_iter().flatten() {
         if port["IP"] == "0.0.0.0" && !member.ip().is_empty() {
@@ -65,7 +68,7 @@ pub fn line(mut line: Value, entries: &[ClusterContainer], member: &Member) -> V
     line
 }
 
-/// The containers of a node that are on a network, as `docker network inspect` has them, with their names here.
+/// Gives cluster-wide names to the `Containers` in a node's `docker network inspect` response.
 #[must_use]
 pub fn on_network(
     containers: &Value,
@@ -74,9 +77,9 @@ pub fn on_network(
 ) -> Map<String, Value> {
     let mut all = containers.as_object().cloned().unwrap_or_default();
     for (id, container) in &mut all {
-        let own = container["Name"].as_str().unwrap_or_default();
+        let local_name = container["Name"].as_str().unwrap_or_default();
         // The name of a task's container ends with the task's ID.
-        let is_task = own
+        let is_task = local_name
             .rsplit_once('.')
             .is_some_and(|(_, task)| docker_id(task) == *id);
         let labels = if is_task {
@@ -85,15 +88,15 @@ pub fn on_network(
             Value::Null
         };
         let entry = entry_of(entries, &member.node.id, id, &labels);
-        let name = shown(entry, member, own, &labels);
+        let name = shown(entry, member, local_name, &labels);
         container["Name"] = name.trim_start_matches('/').into();
     }
     all
 }
 
-/// A container whose node is silent, from what the managers know of it.
+/// Builds a list item from the entry of a container whose node is unreachable.
 #[must_use]
-pub fn silent_line(entry: &ClusterContainer, node: &str) -> Value {
+pub fn unreachable_line(entry: &ClusterContainer, node: &str) -> Value {
     let made = entry.meta.as_ref().and_then(|meta| meta.created_at);
     json!({
         "Id": entry.docker_id,
@@ -104,7 +107,7 @@ pub fn silent_line(entry: &ClusterContainer, node: &str) -> Value {
         "Created": made.unwrap_or_default().seconds,
         "Ports": [],
         "Labels": entry.labels,
-        // The one of Docker's words that promises nothing.
+        // The only Docker state that implies nothing about the process.
         "State": "dead",
         "Status": format!("Host Down ({node} is unreachable)"),
         "HostConfig": {"NetworkMode": ""},
@@ -113,37 +116,38 @@ pub fn silent_line(entry: &ClusterContainer, node: &str) -> Value {
     })
 }
 
-/// What becomes of an entry whose node has told all of its containers.
+/// The result of comparing an entry with its node's full container list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// It is right.
-    Stays,
-    /// Its container is there, under this ID: whoever made it has not come back to say so.
-    Is(String),
-    /// Its container is gone.
-    Goes,
+pub enum EntryAction {
+    /// The entry is up to date.
+    Keep,
+    /// The container exists with this ID, which the entry does not record yet.
+    SetId(String),
+    /// The container is gone.
+    Remove,
 }
 
-/// `containers` are all of the node's, also those that do not run. `young`: the container may still be on its way.
+/// Decides how to reconcile an entry. `containers` must include stopped containers. `young` means
+/// that creation may still be in progress.
 #[must_use]
-pub fn fate(entry: &ClusterContainer, containers: &[Value], young: bool) -> Fate {
+pub fn entry_action(entry: &ClusterContainer, containers: &[Value], young: bool) -> EntryAction {
     let mut containers = containers.iter();
     if entry.docker_id.is_empty() {
         let found = containers.find(|line| line["Labels"][ENTRY_LABEL] == entry.id.as_str());
         let id = found.and_then(|line| line["Id"].as_str());
         return match id {
-            Some(id) => Fate::Is(id.to_owned()),
-            None if young => Fate::Stays,
-            None => Fate::Goes,
+            Some(id) => EntryAction::SetId(id.to_owned()),
+            None if young => EntryAction::Keep,
+            None => EntryAction::Remove,
         };
     }
     match containers.any(|line| line["Id"] == entry.docker_id.as_str()) {
-        true => Fate::Stays,
-        false => Fate::Goes,
+        true => EntryAction::Keep,
+        false => EntryAction::Remove,
     }
 }
 
-/// The entry that a reference means on its own: a name that was given here, or a whole ID.
+/// Finds an entry by full container ID or by cluster name.
 #[must_use]
 pub fn known<'a>(entries: &'a [ClusterContainer], reference: &str) -> Option<&'a ClusterContainer> {
     let by_id = entries.iter().find(|entry| entry.docker_id == reference);
@@ -152,12 +156,12 @@ pub fn known<'a>(entries: &'a [ClusterContainer], reference: &str) -> Option<&'a
         .or_else(|| entries.iter().find(|entry| entry.name == reference))
 }
 
-/// Of containers that nodes have found under a reference (node, ID and name of each), the one that is meant: that with
-/// the ID, then that with the name, then the one whose ID begins so.
+/// Picks the best of the nodes' matches, each given as (node, ID, name). An exact ID wins over a
+/// name, and a name over an ID prefix.
 ///
 /// # Errors
-/// There are several.
-pub fn meant<T>(reference: &str, found: Vec<(T, String, String)>) -> Result<Option<T>, Refusal> {
+/// Fails if the best match is ambiguous.
+pub fn best_match<T>(reference: &str, found: Vec<(T, String, String)>) -> Result<Option<T>, ApiError> {
     let rank = |(_, id, name): &(T, String, String)| match () {
         () if id == reference => 0,
         () if name.trim_start_matches('/') == reference => 1,
@@ -169,13 +173,13 @@ pub fn meant<T>(reference: &str, found: Vec<(T, String, String)>) -> Result<Opti
     let mut chosen = found.into_iter().filter(|found| rank(found) == best);
     match (chosen.next(), chosen.next()) {
         (Some((found, ..)), None) => Ok(Some(found)),
-        (_, Some(_)) if best == 1 => Err(Refusal::new(
+        (_, Some(_)) if best == 1 => Err(ApiError::new(
             StatusCode::BAD_REQUEST,
             format!(
-                "multiple containers found with name: {reference} (say on which node: node/{reference})"
+                "multiple containers found with name: {reference} (specify the node: node/{reference})"
             ),
         )),
-        _ => Err(Refusal::bad(format!(
+        _ => Err(ApiError::bad_request(format!(
             "multiple IDs found with provided prefix: {reference}"
         ))),
     }
@@ -198,16 +202,16 @@ mod tests {
     }
 
     #[test]
-    fn names_say_where_a_container_was_made() {
+    fn names_show_where_a_container_was_created() {
         let members = Members::new(vec![node("n2", "h2")]);
         let member = members.by_id("n2").unwrap();
         let entries = [entry("e1", "web", "aa"), entry("e2", "api", "")];
         let named = |id: &str, name: &str, labels: Value| {
-            let told = json!({
+            let reply = json!({
                 "Id": id, "Names": [format!("/{name}")], "Labels": labels,
                 "Ports": [{"IP": "0.0.0.0", "PublicPort": 80}, {"IP": "127.0.0.1"}],
             });
-            let shown = line(told, &entries, member);
+            let shown = line(reply, &entries, member);
             assert_eq!(shown["Ports"][0]["IP"], "192.0.2.2");
             assert_eq!(shown["Ports"][1]["IP"], "127.0.0.1");
             shown["Names"][0].as_str().unwrap().to_owned()
@@ -219,25 +223,25 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_goes_with_its_container_and_not_before_that_is_made() {
+    fn an_entry_is_removed_with_its_container_but_not_during_creation() {
         let lines = [
             json!({"Id": "aa"}),
             json!({"Id": "bb", "Labels": {ENTRY_LABEL: "e2"}}),
         ];
-        assert_eq!(fate(&entry("e1", "web", "aa"), &lines, false), Fate::Stays);
-        assert_eq!(fate(&entry("e1", "web", "cc"), &lines, true), Fate::Goes);
-        let is = Fate::Is("bb".to_owned());
-        assert_eq!(fate(&entry("e2", "api", ""), &lines, true), is);
-        assert_eq!(fate(&entry("e3", "db", ""), &lines, true), Fate::Stays);
-        assert_eq!(fate(&entry("e3", "db", ""), &lines, false), Fate::Goes);
+        assert_eq!(entry_action(&entry("e1", "web", "aa"), &lines, false), EntryAction::Keep);
+        assert_eq!(entry_action(&entry("e1", "web", "cc"), &lines, true), EntryAction::Remove);
+        let is = EntryAction::SetId("bb".to_owned());
+        assert_eq!(entry_action(&entry("e2", "api", ""), &lines, true), is);
+        assert_eq!(entry_action(&entry("e3", "db", ""), &lines, true), EntryAction::Keep);
+        assert_eq!(entry_action(&entry("e3", "db", ""), &lines, false), EntryAction::Remove);
     }
 
     #[test]
-    fn the_container_that_is_meant_is_found_or_the_question_is_given_back() {
+    fn a_reference_resolves_to_the_best_match_or_is_ambiguous() {
         let found = |all: &[(&str, &str)], reference: &str| {
             let all = all.iter().enumerate();
             let all = all.map(|(at, (id, name))| (at, (*id).to_owned(), format!("/{name}")));
-            meant(reference, all.collect()).map_err(|refusal| refusal.message)
+            best_match(reference, all.collect()).map_err(|error| error.message)
         };
         assert_eq!(found(&[], "ab"), Ok(None));
         assert_eq!(found(&[("abc", "x")], "ab"), Ok(Some(0)));
@@ -250,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_known_by_name_and_whole_id() {
+    fn entries_are_found_by_name_and_full_id() {
         let entries = [entry("e1", "web", "aa"), entry("e2", "aa", "")];
         let known = |reference| known(&entries, reference).map(|entry| entry.id.as_str());
         assert_eq!(known("web"), Some("e1"));

@@ -1,4 +1,4 @@
-//! One action on all nodes, as one stream of progress: each node has a line, which begins with its name.
+//! Merges the progress of an action on all nodes into one stream, with one status line per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,24 +17,24 @@ use tokio::sync::mpsc;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
-use super::members::{Member, Members, sent, target};
+use super::members::{Member, Members, send_http, target};
 use crate::Api;
-use crate::answer::{self, Refusal, Reply};
-use crate::call::Query;
+use crate::response::{self, ApiError, ApiResult};
+use crate::request::Query;
 
-/// Longest line of JSON that a node may send.
+/// Maximum length of a JSON line from a node, in bytes.
 const LINE_MAX: usize = 1 << 20;
-/// Pieces of an archive that may wait on their way to one node.
-const PIECES: usize = 4;
-/// A node that takes no piece for so long gets no more.
-const PIECE_WITHIN: Duration = Duration::from_secs(60);
-/// How long all of an archive may be on its way.
-const ARCHIVE_WITHIN: Duration = Duration::from_secs(3600);
+/// Number of archive chunks buffered per node.
+const CHUNKS_MAX: usize = 4;
+/// Timeout for a node to accept a chunk, after which the node is dropped.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for uploading a whole archive.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The lines of JSON that a node sends. Where the connection breaks off, the last one is an error.
+/// Parses a node's response as JSON lines. If the connection breaks, the last item is an error.
 #[must_use]
-pub fn lines(answer: Response<Incoming>) -> BoxStream<'static, Value> {
-    let pieces = answer.into_body().into_data_stream();
+pub fn lines(response: Response<Incoming>) -> BoxStream<'static, Value> {
+    let pieces = response.into_body().into_data_stream();
     let reader = StreamReader::new(pieces.map_err(io::Error::other));
     let lines = FramedRead::new(reader, LinesCodec::new_with_max_length(LINE_MAX));
     let values = lines.map(|line| match line {
@@ -47,23 +47,24 @@ pub fn lines(answer: Response<Incoming>) -> BoxStream<'static, Value> {
         .boxed()
 }
 
-/// What a node is doing, from the lines that it sends. Pure.
+/// One node's progress, accumulated from its messages. Pure.
 #[derive(Debug, Default)]
-struct Work {
-    /// Bytes of each layer: those that are there, and all.
+struct NodeProgress {
+    /// Completed and total bytes per layer.
     layers: BTreeMap<String, (u64, u64)>,
     failed: Option<String>,
 }
 
-impl Work {
-    /// The line of this node after one more of its own; or one that is about no node.
+impl NodeProgress {
+    /// Folds one progress message into this node's status line. Messages without a layer ID pass
+    /// through unchanged.
     fn next(&mut self, doing: &str, node: &str, line: &Value) -> Option<Value> {
         if let Some(error) = line["error"].as_str() {
             self.failed = Some(error.to_owned());
             return Some(json!({"id": node, "status": format!("{doing}... : {error}")}));
         }
         let Some(layer) = line["id"].as_str() else {
-            // "Digest: …", "Loaded image: …": the same from all.
+            // "Digest: …" and "Loaded image: …" are the same on all nodes.
             return Some(line.clone());
         };
         let bytes = &line["progressDetail"];
@@ -83,82 +84,82 @@ impl Work {
     }
 }
 
-/// A line, or that a node is ready with what it had to do.
-enum Told {
+/// A progress line, or a node's completion as (node name, error).
+enum Update {
     Line(Value),
     Ended(String, Option<String>),
 }
 
-fn told(
+fn node_progress(
     doing: String,
     member: Member,
-    answer: Result<Response<Incoming>, Refusal>,
-) -> BoxStream<'static, Told> {
-    let answer = match answer {
-        Ok(answer) => answer,
-        Err(refusal) => {
-            let line = json!({"error": refusal.message});
-            let line = Work::default().next(&doing, &member.name, &line);
-            let line = line.map(Told::Line).into_iter();
-            let ended = Told::Ended(member.name, Some(refusal.message));
+    response: Result<Response<Incoming>, ApiError>,
+) -> BoxStream<'static, Update> {
+    let response = match response {
+        Ok(response) => response,
+        Err(error) => {
+            let line = json!({"error": error.message});
+            let line = NodeProgress::default().next(&doing, &member.name, &line);
+            let line = line.map(Update::Line).into_iter();
+            let ended = Update::Ended(member.name, Some(error.message));
             return stream::iter(line.chain([ended])).boxed();
         }
     };
-    let state = (lines(answer), Work::default(), false);
-    stream::unfold(state, move |(mut lines, mut work, over)| {
+    let state = (lines(response), NodeProgress::default(), false);
+    stream::unfold(state, move |(mut lines, mut work, finished)| {
         let (doing, node) = (doing.clone(), member.name.clone());
         async move {
-            if over {
+            if finished {
                 return None;
             }
             while let Some(line) = lines.next().await {
                 if let Some(line) = work.next(&doing, &node, &line) {
-                    return Some((Told::Line(line), (lines, work, false)));
+                    return Some((Update::Line(line), (lines, work, false)));
                 }
             }
             let failed = work.failed.take();
-            Some((Told::Ended(node, failed), (lines, work, true)))
+            Some((Update::Ended(node, failed), (lines, work, true)))
         }
     })
     .boxed()
 }
 
-/// Answers with the progress of all nodes. `doing` is what they do: "Pulling nginx".
+/// Streams the progress of all nodes. `doing` names the action, such as "Pulling nginx".
 ///
 /// # Errors
-/// All of them refuse at once: as the first does.
-pub fn answer(
+/// Fails with the first node's error if every node rejects the request.
+pub fn respond(
     doing: &str,
-    begun: Vec<(Member, Result<Response<Incoming>, Refusal>)>,
+    begun: Vec<(Member, Result<Response<Incoming>, ApiError>)>,
     members: &Members,
-) -> Reply {
-    if begun.iter().all(|(_, answer)| answer.is_err()) {
-        let refused = begun.into_iter().find_map(|(_, answer)| answer.err());
+) -> ApiResult {
+    if begun.iter().all(|(_, response)| response.is_err()) {
+        let refused = begun.into_iter().find_map(|(_, response)| response.err());
         return Err(refused.unwrap_or_else(|| {
-            Refusal::new(http::StatusCode::SERVICE_UNAVAILABLE, "no node is ready")
+            ApiError::new(http::StatusCode::SERVICE_UNAVAILABLE, "no node is ready")
         }));
     }
     let down = members.iter().filter(|member| !member.is_ready());
     let down = down.map(|member| {
-        let status = format!("{doing}... : the node is down, and is left out");
-        Told::Line(json!({"id": member.name, "status": status}))
+        let status = format!("{doing}... : skipped, the node is down");
+        Update::Line(json!({"id": member.name, "status": status}))
     });
     let down: Vec<_> = down.collect();
     let nodes = begun.into_iter();
-    let nodes = nodes.map(|(member, answer)| told(doing.to_owned(), member, answer));
+    let nodes = nodes.map(|(member, response)| node_progress(doing.to_owned(), member, response));
     let (done, doing) = (format!("{doing}... : done"), doing.to_owned());
     let mut seen = BTreeSet::new();
     let mut failed = Vec::new();
     let all = stream::iter(down).chain(stream::select_all(nodes));
     let all = all.map(Some).chain(stream::iter([None]));
-    let all = all.filter_map(move |told| {
-        let line = match told {
-            Some(Told::Line(line)) => {
+    let all = all.filter_map(move |update| {
+        let line = match update {
+            Some(Update::Line(line)) => {
                 let again = line.get("id").is_none() && !seen.insert(line.to_string());
                 (!again).then_some(line)
             }
-            Some(Told::Ended(node, None)) => Some(json!({"id": node, "status": done})),
-            Some(Told::Ended(node, Some(why))) => {
+            Some(Update::Ended(node, None)) => Some(json!({"id": node, "status": done})),
+            Some(Update::Ended(node, Some(why))) => {
                 failed.push(format!("{node}: {why}"));
                 None
             }
@@ -171,68 +172,69 @@ pub fn answer(
         };
         std::future::ready(line.map(|line| Bytes::from(format!("{line}\r\n"))))
     });
-    Ok(answer::stream("application/json", all))
+    Ok(response::stream("application/json", all))
 }
 
-/// Pieces until `None`. If that does not come, the stream fails: nobody takes a part for the whole.
-fn whole(pieces: mpsc::Receiver<Option<Bytes>>) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
+/// Streams chunks until `None` arrives. Fails if the channel closes first, so that a truncated
+/// archive is not taken as complete.
+fn until_end_marker(pieces: mpsc::Receiver<Option<Bytes>>) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
     let pieces = stream::unfold(Some(pieces), |pieces| async move {
         let mut pieces = pieces?;
         match pieces.recv().await {
             Some(Some(piece)) => Some((Ok(Frame::data(piece)), Some(pieces))),
             Some(None) => None,
-            None => Some((Err(io::Error::other("the archive has broken off")), None)),
+            None => Some((Err(io::Error::other("the archive upload was interrupted")), None)),
         }
     });
     pieces.boxed()
 }
 
-/// Sends the same body to every node that is ready, as fast as the slowest takes it.
+/// Sends the same body to every ready node, at the pace of the slowest.
 ///
 /// # Errors
-/// There is no way to the nodes.
+/// Fails if `path` and `query` do not form a valid URI.
 pub async fn to_all(
     api: &Api,
     members: &Members,
     path: &str,
     query: &Query,
     mut body: ByteStream,
-) -> Result<Vec<(Member, Result<Response<Incoming>, Refusal>)>, Refusal> {
+) -> Result<Vec<(Member, Result<Response<Incoming>, ApiError>)>, ApiError> {
     let uri = target(path, query)?;
-    let (mut ways, mut asked) = (Vec::new(), Vec::new());
+    let (mut senders, mut requests) = (Vec::new(), Vec::new());
     for member in members.ready() {
-        let (way, pieces) = mpsc::channel(PIECES);
-        let mut request = Request::new(StreamBody::new(whole(pieces)));
+        let (sender, pieces) = mpsc::channel(CHUNKS_MAX);
+        let mut request = Request::new(StreamBody::new(until_end_marker(pieces)));
         *request.method_mut() = Method::POST;
         *request.uri_mut() = uri.clone();
         let tar = http::HeaderValue::from_static("application/x-tar");
         (request.headers_mut()).insert(http::header::CONTENT_TYPE, tar);
-        ways.push(way);
-        asked.push(async move {
+        senders.push(sender);
+        requests.push(async move {
             (
                 member.clone(),
-                sent(api, member, request, ARCHIVE_WITHIN).await,
+                send_http(api, member, request, ARCHIVE_TIMEOUT).await,
             )
         });
     }
-    // On its own: nodes answer while they still read.
+    // Spawned, because nodes respond while they are still reading.
     tokio::spawn(async move {
-        // After an error nothing more is sent, not even the end.
+        // After a read error nothing more is sent, not even the end marker.
         while let Ok(piece) = body.next().await.transpose() {
-            let sent = ways.into_iter().map(|way| {
+            let sent = senders.into_iter().map(|sender| {
                 let piece = piece.clone();
                 async move {
-                    let sent = tokio::time::timeout(PIECE_WITHIN, way.send(piece)).await;
-                    matches!(sent, Ok(Ok(()))).then_some(way)
+                    let sent = tokio::time::timeout(CHUNK_TIMEOUT, sender.send(piece)).await;
+                    matches!(sent, Ok(Ok(()))).then_some(sender)
                 }
             });
-            ways = join_all(sent).await.into_iter().flatten().collect();
-            if piece.is_none() || ways.is_empty() {
+            senders = join_all(sent).await.into_iter().flatten().collect();
+            if piece.is_none() || senders.is_empty() {
                 return;
             }
         }
     });
-    Ok(join_all(asked).await)
+    Ok(join_all(requests).await)
 }
 
 #[cfg(test)]
@@ -241,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_node_has_one_line_with_the_sum_of_its_layers() {
-        let mut work = Work::default();
+        let mut work = NodeProgress::default();
         let mut next = |line: Value| work.next("Pulling nginx", "h1", &line);
         let begun = json!({"id": "h1", "status": "Pulling nginx..."});
         assert_eq!(
@@ -261,15 +263,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_archive_that_breaks_off_is_no_whole_one() {
+    async fn an_interrupted_archive_ends_with_an_error() {
         for (end, expected) in [(true, 1), (false, 2)] {
-            let (way, pieces) = mpsc::channel(PIECES);
-            way.send(Some(Bytes::from("x"))).await.unwrap();
+            let (sender, pieces) = mpsc::channel(CHUNKS_MAX);
+            sender.send(Some(Bytes::from("x"))).await.unwrap();
             if end {
-                way.send(None).await.unwrap();
+                sender.send(None).await.unwrap();
             }
-            drop(way);
-            let all: Vec<_> = whole(pieces).collect().await;
+            drop(sender);
+            let all: Vec<_> = until_end_marker(pieces).collect().await;
             assert_eq!(all.len(), expected);
             assert_eq!(all.iter().all(Result::is_ok), end);
         }

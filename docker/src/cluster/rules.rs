@@ -1,30 +1,30 @@
-//! What people say about where a container goes: `constraint:zone==a`, `affinity:container!=web`. Pure.
+//! Placement rules such as `constraint:zone==a` and `affinity:container!=web`. Pure.
 //!
-//! As classic Swarm had it: in the container's environment, from where they are taken out, or as lists in two labels,
-//! where they are kept.
+//! As in classic Swarm, rules are given as environment variables or as JSON lists in two labels.
+//! Rules from the environment are moved into the labels.
 
 use std::fmt;
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::{Value, json};
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// Most rules of one container.
+/// Maximum number of rules of each kind per container.
 const RULES_MAX: usize = 100;
-/// Bytes that a compiled pattern may take.
+/// Maximum size of a compiled pattern in bytes.
 const PATTERN_MAX: usize = 1 << 20;
 
-/// What a rule looks at.
+/// The kind of a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum About {
-    /// The node itself.
+pub enum RuleKind {
+    /// Matches attributes of the node.
     Constraint,
-    /// The containers and images that it has.
+    /// Matches the containers and images on the node.
     Affinity,
 }
 
-impl About {
+impl RuleKind {
     fn word(self) -> &'static str {
         match self {
             Self::Constraint => "constraint",
@@ -40,14 +40,14 @@ impl About {
     }
 }
 
-/// One expression.
+/// One constraint or affinity expression.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// What it looks at.
-    pub about: About,
-    /// "node", "container", or the key of a label; in lower case.
+    /// Whether this is a constraint or an affinity.
+    pub kind: RuleKind,
+    /// The key in lower case: "node", "container", or a label key.
     pub key: String,
-    /// Only a wish: ignored when no node meets it.
+    /// Whether the rule is only a preference, ignored if no node meets it.
     pub soft: bool,
     wanted: bool,
     pattern: Regex,
@@ -56,19 +56,19 @@ pub struct Rule {
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.about.word(), self.text)
+        write!(f, "{}:{}", self.kind.word(), self.text)
     }
 }
 
 impl Rule {
-    /// Reads "zone==a", "node!=h*", "container==~/web.*/".
+    /// Parses an expression such as "zone==a", "node!=h*" or "container==~/web.*/".
     ///
     /// # Errors
-    /// It has no operator, or something else beside it than a key and a pattern.
-    pub fn parse(about: About, text: &str) -> Result<Self, Refusal> {
+    /// Fails if the operator is missing, or if the key or pattern is invalid.
+    pub fn parse(kind: RuleKind, text: &str) -> Result<Self, ApiError> {
         let wrong = |why: &str| {
-            let word = about.word();
-            Refusal::bad(format!("invalid {word} {text:?}: {why}"))
+            let word = kind.word();
+            ApiError::bad_request(format!("invalid {word} {text:?}: {why}"))
         };
         let (equal, unequal) = (text.find("=="), text.find("!="));
         let (at, wanted) = match (equal, unequal) {
@@ -80,14 +80,14 @@ impl Rule {
         let (key, value) = (&text[..at], &text[at + 2..]);
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte);
         if key.is_empty() || !key.bytes().all(allowed) {
-            return Err(wrong("before the operator is no key"));
+            return Err(wrong("missing or invalid key before the operator"));
         }
         let (soft, value) = match value.strip_prefix('~') {
             Some(value) => (true, value),
             None => (false, value),
         };
         if value.is_empty() {
-            return Err(wrong("there is nothing to compare with"));
+            return Err(wrong("missing value after the operator"));
         }
         let between = value
             .strip_prefix('/')
@@ -96,14 +96,14 @@ impl Rule {
             Some(pattern) => pattern.to_owned(),
             None => format!("^{}$", regex::escape(value).replace(r"\*", ".*")),
         };
-        // Bytes: a pattern of ours needs no tables of all the world's letters.
+        // Matching bytes avoids the need for Unicode tables.
         let pattern = RegexBuilder::new(&pattern)
             .unicode(false)
             .size_limit(PATTERN_MAX)
             .build()
-            .map_err(|_| wrong("the pattern is none"))?;
+            .map_err(|_| wrong("invalid pattern"))?;
         Ok(Self {
-            about,
+            kind,
             key: key.to_ascii_lowercase(),
             soft,
             wanted,
@@ -112,21 +112,21 @@ impl Rule {
         })
     }
 
-    /// Whether a node meets it that has these values: `==` asks for one that matches, `!=` for none.
+    /// Evaluates the rule: `==` needs one of `values` to match, and `!=` needs none to match.
     pub fn is_met<'a>(&self, mut values: impl Iterator<Item = &'a str>) -> bool {
         values.any(|value| self.pattern.is_match(value.as_bytes())) == self.wanted
     }
 }
 
-/// Takes the rules out of a container's configuration, and leaves them in its labels.
+/// Extracts the rules from a container's configuration and stores them in its labels.
 ///
 /// # Errors
-/// One of them makes no sense.
-pub fn take(config: &mut Value) -> Result<Vec<Rule>, Refusal> {
+/// Fails if a rule is invalid or there are too many.
+pub fn take(config: &mut Value) -> Result<Vec<Rule>, ApiError> {
     let mut all = Vec::new();
-    for about in [About::Constraint, About::Affinity] {
-        let mut texts = labelled(config, about)?;
-        let prefix = format!("{}:", about.word());
+    for kind in [RuleKind::Constraint, RuleKind::Affinity] {
+        let mut texts = labelled(config, kind)?;
+        let prefix = format!("{}:", kind.word());
         if let Some(Value::Array(environment)) = part(config, "Env") {
             environment.retain(|variable| {
                 let rule = variable
@@ -137,42 +137,42 @@ pub fn take(config: &mut Value) -> Result<Vec<Rule>, Refusal> {
             });
         }
         if texts.len() > RULES_MAX {
-            return Err(Refusal::bad(format!(
-                "{} rules of {} are more than {RULES_MAX}",
+            return Err(ApiError::bad_request(format!(
+                "{} {} rules exceed the limit of {RULES_MAX}",
                 texts.len(),
-                about.word()
+                kind.word()
             )));
         }
         for text in &texts {
-            all.push(Rule::parse(about, text)?);
+            all.push(Rule::parse(kind, text)?);
         }
         if !texts.is_empty() {
-            set_label(config, about.label(), &json!(texts).to_string());
+            set_label(config, kind.label(), &json!(texts).to_string());
         }
     }
     Ok(all)
 }
 
-fn labelled(config: &mut Value, about: About) -> Result<Vec<String>, Refusal> {
+fn labelled(config: &mut Value, kind: RuleKind) -> Result<Vec<String>, ApiError> {
     let labels = part(config, "Labels");
-    let list = labels.and_then(|labels| labels.get(about.label())?.as_str().map(str::to_owned));
+    let list = labels.and_then(|labels| labels.get(kind.label())?.as_str().map(str::to_owned));
     let Some(list) = list else {
         return Ok(Vec::new());
     };
     serde_json::from_str(&list).map_err(|_| {
-        let label = about.label();
-        Refusal::bad(format!("label {label} is no list of texts in JSON: {list}"))
+        let label = kind.label();
+        ApiError::bad_request(format!("label {label} is not a JSON list of strings: {list}"))
     })
 }
 
-/// What is under a key, whatever its case.
+/// Returns a field of a JSON object, ignoring the case of its key.
 pub fn part<'a>(config: &'a mut Value, key: &str) -> Option<&'a mut Value> {
     let mut fields = config.as_object_mut()?.iter_mut();
     let found = fields.find(|(name, _)| name.eq_ignore_ascii_case(key));
     found.map(|(_, value)| value)
 }
 
-/// Puts something under a key, in place of what was there, whatever its case.
+/// Sets a field of a JSON object, replacing any field whose key differs only in case.
 pub fn put(config: &mut Value, key: &str, value: impl Into<Value>) {
     if let Some(fields) = config.as_object_mut() {
         fields.retain(|name, _| !name.eq_ignore_ascii_case(key));
@@ -180,7 +180,7 @@ pub fn put(config: &mut Value, key: &str, value: impl Into<Value>) {
     }
 }
 
-/// Gives a container a label.
+/// Sets a label in a container's configuration.
 pub fn set_label(config: &mut Value, key: &str, value: &str) {
     if part(config, "Labels").is_none_or(|labels| !labels.is_object()) {
         put(config, "Labels", json!({}));
@@ -195,11 +195,11 @@ mod tests {
     use super::*;
 
     fn rule(text: &str) -> Rule {
-        Rule::parse(About::Constraint, text).unwrap()
+        Rule::parse(RuleKind::Constraint, text).unwrap()
     }
 
     #[test]
-    fn rules_compare_whole_texts_globs_and_patterns() {
+    fn rules_match_exact_values_globs_and_regexes() {
         for (text, value, met) in [
             ("zone==a", "a", true),
             ("zone==a", "ab", false),
@@ -220,22 +220,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_rule_is_refused_with_the_reason() {
+    fn invalid_rules_are_rejected_with_the_reason() {
         for (text, why) in [
             ("zone=a", "operators"),
-            ("==a", "no key"),
-            ("a b==c", "no key"),
-            ("zone==", "nothing to compare"),
-            ("zone==~", "nothing to compare"),
+            ("==a", "missing or invalid key"),
+            ("a b==c", "missing or invalid key"),
+            ("zone==", "missing value"),
+            ("zone==~", "missing value"),
             ("zone==/(/", "pattern"),
         ] {
-            let refusal = Rule::parse(About::Affinity, text).unwrap_err();
-            assert!(refusal.message.contains(why), "{text}: {}", refusal.message);
+            let error = Rule::parse(RuleKind::Affinity, text).unwrap_err();
+            assert!(error.message.contains(why), "{text}: {}", error.message);
         }
     }
 
     #[test]
-    fn rules_are_taken_out_of_the_environment_and_kept_in_labels() {
+    fn rules_move_from_the_environment_to_labels() {
         let mut config = json!({
             "env": ["A=1", "constraint:node==h2", "affinity:container!=~web*"],
             "Labels": {"com.docker.swarm.constraints": "[\"zone==a\"]", "mine": "1"},
@@ -261,6 +261,6 @@ mod tests {
         assert!(take(&mut plain).unwrap().is_empty());
         assert_eq!(plain, json!({"Env": null, "Labels": null}));
         let mut wrong = json!({"Labels": {"com.docker.swarm.affinities": "x"}});
-        assert!(take(&mut wrong).unwrap_err().message.contains("no list"));
+        assert!(take(&mut wrong).unwrap_err().message.contains("not a JSON list"));
     }
 }

@@ -1,15 +1,15 @@
-//! The cluster about itself: `docker info` and `docker system df` for all nodes together.
+//! `docker info` and `docker system df`, aggregated over all nodes.
 
 use serde_json::{Value, json};
 
 use super::images::merged;
-use super::members::{ACT_WITHIN, LIST_WITHIN, Member, Members, Question, values};
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all};
 use super::{entries, names, volumes};
-use crate::answer::{Reply, ok};
-use crate::call::Call;
+use crate::response::{ApiResult, ok};
+use crate::request::ApiRequest;
 use crate::system::described;
 
-/// Numbers that the cluster has the sum of.
+/// Fields of `docker info` that are summed over the nodes.
 const SUMS: [&str; 6] = [
     "Containers",
     "ContainersRunning",
@@ -20,39 +20,39 @@ const SUMS: [&str; 6] = [
 ];
 
 /// `docker info`
-pub async fn info(call: Call) -> Reply {
-    let api = &call.api;
+pub async fn info(req: ApiRequest) -> ApiResult {
+    let api = &req.api;
     let (about, members) = tokio::try_join!(described(api), Members::of(api))?;
-    let (engine, image) = (Question::get("/info"), Question::get("/images/json"));
+    let (engine, image) = (NodeRequest::get("/info"), NodeRequest::get("/images/json"));
     let (engines, images) = tokio::join!(
-        values(api, members.ready(), &engine, LIST_WITHIN),
-        values(api, members.ready(), &image, LIST_WITHIN),
+        fetch_all(api, members.ready(), &engine, LIST_TIMEOUT),
+        fetch_all(api, members.ready(), &image, LIST_TIMEOUT),
     );
     let engines = engines.into_iter();
     let engines: Vec<_> = engines
-        .filter_map(|(member, told)| Some((member, told.ok()?)))
+        .filter_map(|(member, reply)| Some((member, reply.ok()?)))
         .collect();
-    let images = images.into_iter().filter_map(|(_, told)| told.ok());
-    let mut about = together(about, &members, &engines);
+    let images = images.into_iter().filter_map(|(_, reply)| reply.ok());
+    let mut about = aggregate(about, &members, &engines);
     about["Images"] = merged(images.collect()).len().into();
     ok(&about)
 }
 
-/// What a manager says of itself, with the numbers of all nodes, and a line for each.
-fn together(mut about: Value, members: &Members, engines: &[(&Member, Value)]) -> Value {
+/// Extends the manager's own `docker info` with cluster totals and one status line per node.
+fn aggregate(mut about: Value, members: &Members, engines: &[(&Member, Value)]) -> Value {
     let number = |engine: &Value, key: &str| engine[key].as_u64().unwrap_or_default();
     for key in SUMS {
         let sum: u64 = engines.iter().map(|(_, engine)| number(engine, key)).sum();
         about[key] = sum.into();
     }
     let mut lines = vec![json!(["Nodes", members.iter().count().to_string()])];
-    let mut silent = Vec::new();
+    let mut unresponsive = Vec::new();
     for member in members.iter() {
         let engine = engines
             .iter()
             .find(|(other, _)| other.node.id == member.node.id);
         let Some((_, engine)) = engine else {
-            silent.push(format!("WARNING: node {} is unreachable", member.name));
+            unresponsive.push(format!("WARNING: node {} is unreachable", member.name));
             lines.push(json!([
                 member.name,
                 format!("{}, unreachable", member.ip())
@@ -75,10 +75,10 @@ fn together(mut about: Value, members: &Members, engines: &[(&Member, Value)]) -
         lines.push(json!([member.name, line]));
     }
     about["DriverStatus"] = lines.into();
-    if !silent.is_empty() {
-        about["Warnings"] = silent.into();
+    if !unresponsive.is_empty() {
+        about["Warnings"] = unresponsive.into();
     }
-    // The same from every manager.
+    // Use the cluster's ID, so that every manager reports the same engine.
     if let Some(id) = about["Swarm"]["Cluster"]["ID"].as_str().map(str::to_owned) {
         about["ID"] = id.into();
     }
@@ -86,14 +86,14 @@ fn together(mut about: Value, members: &Members, engines: &[(&Member, Value)]) -
 }
 
 /// `docker system df`
-pub async fn disk_usage(call: Call) -> Reply {
-    let (members, entries) = tokio::try_join!(Members::of(&call.api), entries::all(&call.api))?;
-    let question = Question::get("/system/df").with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
+pub async fn disk_usage(req: ApiRequest) -> ApiResult {
+    let (members, entries) = tokio::try_join!(Members::of(&req.api), entries::all(&req.api))?;
+    let request = NodeRequest::get("/system/df").with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
     let (mut layers, mut images, mut containers, mut of_nodes) = (0, vec![], vec![], vec![]);
-    for (member, told) in told {
-        let mut told = told.unwrap_or_default();
-        let mut list = |key: &str| match told[key].take() {
+    for (member, reply) in replies {
+        let mut reply = reply.unwrap_or_default();
+        let mut list = |key: &str| match reply[key].take() {
             Value::Array(lines) => lines,
             _ => Vec::new(),
         };
@@ -101,7 +101,7 @@ pub async fn disk_usage(call: Call) -> Reply {
         let lines = list("Containers").into_iter();
         containers.extend(lines.map(|line| names::line(line, &entries, member)));
         of_nodes.push((member, list("Volumes")));
-        layers += told["LayersSize"].as_u64().unwrap_or_default();
+        layers += reply["LayersSize"].as_u64().unwrap_or_default();
     }
     ok(&json!({
         "LayersSize": layers,
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_has_what_its_nodes_have_together() {
+    fn info_sums_up_the_nodes() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2"), node("n3", "h3")]);
         let engine = json!({
             "Containers": 3, "ContainersRunning": 2, "NCPU": 4, "MemTotal": (7_u64 << 30) / 2,
@@ -129,7 +129,7 @@ mod tests {
             .map(|member| (member, engine.clone()))
             .collect();
         let manager = json!({"ID": "x", "Warnings": null, "Swarm": {"Cluster": {"ID": "c1"}}});
-        let about = together(manager, &members, &engines);
+        let about = aggregate(manager, &members, &engines);
         assert_eq!(about["ID"], "c1");
         assert_eq!(
             (&about["Containers"], &about["NCPU"]),

@@ -1,5 +1,5 @@
-//! `docker volume` for the whole cluster. A volume is on one node. Where several nodes have one of the same name, that of the
-//! node comes first: "h2/data".
+//! `docker volume` for the cluster. Each volume is on one node. A name that exists on several nodes
+//! is prefixed with the node's name: "h2/data".
 
 use std::collections::BTreeMap;
 
@@ -8,27 +8,27 @@ use serde_json::{Value, json};
 use swarm_proto::v1::ClusterContainer;
 
 use super::containers::{created, done, pruned};
-use super::members::{ACT_WITHIN, LIST_WITHIN, Member, Members, Question, value, values};
-use super::place::{Candidate, Wish, choose};
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json, fetch_all};
+use super::placement::{Candidate, Requirements, choose};
 use super::{entries, rules};
 use crate::Api;
-use crate::answer::{Refusal, Reply, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, ok};
+use crate::request::ApiRequest;
 
-/// Volumes of nodes, each with its name here.
+/// Merges the nodes' volume lists, prefixing names that are not unique.
 #[must_use]
-pub fn named(told: Vec<(&Member, Vec<Value>)>) -> Vec<Value> {
+pub fn named(replies: Vec<(&Member, Vec<Value>)>) -> Vec<Value> {
     let mut nodes: BTreeMap<String, usize> = BTreeMap::new();
-    for volume in told.iter().flat_map(|(_, volumes)| volumes) {
+    for volume in replies.iter().flat_map(|(_, volumes)| volumes) {
         *nodes.entry(own_name(volume).to_owned()).or_default() += 1;
     }
-    let volumes = told.into_iter();
+    let volumes = replies.into_iter();
     let volumes =
         volumes.flat_map(|(member, volumes)| volumes.into_iter().map(move |one| (member, one)));
     let named = volumes.map(|(member, mut volume)| {
-        let own = own_name(&volume);
-        if nodes.get(own).is_some_and(|nodes| *nodes > 1) {
-            volume["Name"] = format!("{}/{own}", member.name).into();
+        let local_name = own_name(&volume);
+        if nodes.get(local_name).is_some_and(|nodes| *nodes > 1) {
+            volume["Name"] = format!("{}/{local_name}", member.name).into();
         }
         volume
     });
@@ -40,46 +40,46 @@ fn own_name(volume: &Value) -> &str {
 }
 
 /// `docker volume ls`
-pub async fn list(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::get("/volumes").with(call.query.clone());
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::get("/volumes").with(req.query.clone());
     let mut lists = Vec::new();
-    for (member, told) in values(&call.api, members.ready(), &question, LIST_WITHIN).await {
-        match told {
-            Ok(mut told) => {
-                if let Value::Array(volumes) = told["Volumes"].take() {
+    for (member, reply) in fetch_all(&req.api, members.ready(), &request, LIST_TIMEOUT).await {
+        match reply {
+            Ok(mut reply) => {
+                if let Value::Array(volumes) = reply["Volumes"].take() {
                     lists.push((member, volumes));
                 }
             }
-            Err(refusal) if refusal.status == StatusCode::BAD_REQUEST => return Err(refusal),
-            Err(refusal) => tracing::debug!(node = member.name, reason = refusal.message, "silent"),
+            Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
+            Err(error) => tracing::debug!(node = member.name, reason = error.message, "cannot list a node's volumes"),
         }
     }
     ok(&json!({"Volumes": named(lists), "Warnings": null}))
 }
 
-/// Nodes that have a volume, with what they say of it.
+/// Returns the nodes that have a volume, each with its inspect response.
 async fn holders<'a>(
     api: &'a Api,
     members: &'a Members,
     reference: &str,
-) -> Result<Vec<(&'a Member, Value)>, Refusal> {
+) -> Result<Vec<(&'a Member, Value)>, ApiError> {
     let (at, name) = members.split(reference);
-    let question = Question::get(format!("/volumes/{name}"));
+    let request = NodeRequest::get(format!("/volumes/{name}"));
     if let Some(member) = at {
-        let told = value(api, member, question, LIST_WITHIN).await?;
-        return Ok(vec![(member, told)]);
+        let reply = fetch_json(api, member, request, LIST_TIMEOUT).await?;
+        return Ok(vec![(member, reply)]);
     }
-    let told = values(api, members.ready(), &question, LIST_WITHIN).await;
-    let (mut found, mut silent) = (Vec::new(), Vec::new());
-    for (member, told) in told {
-        match told {
-            Ok(told) => found.push((member, told)),
-            Err(refusal) if refusal.status == StatusCode::NOT_FOUND => {}
-            Err(_) => silent.push(member.name.as_str()),
+    let replies = fetch_all(api, members.ready(), &request, LIST_TIMEOUT).await;
+    let (mut found, mut unresponsive) = (Vec::new(), Vec::new());
+    for (member, reply) in replies {
+        match reply {
+            Ok(reply) => found.push((member, reply)),
+            Err(error) if error.status == StatusCode::NOT_FOUND => {}
+            Err(_) => unresponsive.push(member.name.as_str()),
         }
     }
-    // Of a node that is down, the managers know what its containers use.
+    // For a node that is down, the entries record which volumes its containers use.
     let lost = |entry: &ClusterContainer| {
         let member = members
             .by_id(&entry.node_id)
@@ -87,41 +87,41 @@ async fn holders<'a>(
         member.filter(|_| entry.volumes.iter().any(|volume| volume == name))
     };
     let entries = entries::all(api).await?;
-    silent.extend(
+    unresponsive.extend(
         entries
             .iter()
             .filter_map(lost)
             .map(|member| member.name.as_str()),
     );
-    match silent.is_empty() || !found.is_empty() {
+    match unresponsive.is_empty() || !found.is_empty() {
         true => Ok(found),
-        // A second one, which is empty, would be taken for it.
-        false => Err(Refusal::new(
+        // Reporting it as missing could create an empty duplicate on another node.
+        false => Err(ApiError::new(
             StatusCode::SERVICE_UNAVAILABLE,
             format!(
-                "volume {name} may be on {}, which does not answer",
-                silent.join(", ")
+                "volume {name} may be on {}, which is unreachable",
+                unresponsive.join(", ")
             ),
         )),
     }
 }
 
-/// The one volume that a person means.
+/// Finds the single volume that a reference names.
 async fn find<'a>(
     api: &'a Api,
     members: &'a Members,
     reference: &str,
-) -> Result<(&'a Member, Value), Refusal> {
+) -> Result<(&'a Member, Value), ApiError> {
     let mut found = holders(api, members, reference).await?;
     match (found.pop(), found.as_slice()) {
         (Some(only), []) => Ok(only),
-        (None, _) => Err(Refusal::missing(format!("get {reference}: no such volume"))),
+        (None, _) => Err(ApiError::not_found(format!("get {reference}: no such volume"))),
         (Some((last, _)), others) => {
             let others = others.iter().map(|(member, _)| *member);
             let names = others
                 .chain([last])
                 .map(|member| format!("{}/{reference}", member.name));
-            Err(Refusal::new(
+            Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!(
                     "volume {reference} is ambiguous: there are {}",
@@ -133,93 +133,92 @@ async fn find<'a>(
 }
 
 /// `docker volume inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let wanted = call.variable("name");
-    let (_, mut volume) = find(&call.api, &members, wanted).await?;
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let wanted = req.variable("name");
+    let (_, mut volume) = find(&req.api, &members, wanted).await?;
     volume["Name"] = wanted.into();
     ok(&volume)
 }
 
-/// `docker volume create`: on the node that its name or a constraint says, or that has the fewest volumes. One that is
-/// there already stays, as with Docker.
-pub async fn create(mut call: Call) -> Reply {
-    let mut given = call.value().await?;
-    let members = Members::of(&call.api).await?;
+/// `docker volume create`, on the node given by the name's prefix or a constraint, or else on the
+/// node with the fewest volumes. As in Docker, an existing volume is reused.
+pub async fn create(mut req: ApiRequest) -> ApiResult {
+    let mut given = req.value().await?;
+    let members = Members::of(&req.api).await?;
     let rules = rules::take(&mut given)?;
     let name = rules::part(&mut given, "Name").and_then(|name| name.as_str().map(str::to_owned));
     let name = name.unwrap_or_default();
-    let (at, own) = members.split(&name);
+    let (at, local_name) = members.split(&name);
     let mut member = at;
     if member.is_none() && !name.is_empty() {
-        member = match find(&call.api, &members, &name).await {
+        member = match find(&req.api, &members, &name).await {
             Ok((holder, _)) => Some(holder),
-            Err(refusal) if refusal.status == StatusCode::NOT_FOUND => None,
-            Err(refusal) => return Err(refusal),
+            Err(error) if error.status == StatusCode::NOT_FOUND => None,
+            Err(error) => return Err(error),
         };
     }
     let member = match member {
         Some(member) => member,
         None => {
-            let wish = Wish {
+            let needs = Requirements {
                 rules,
-                ..Wish::default()
+                ..Requirements::default()
             };
-            place(&call.api, &members, &wish).await?
+            place(&req.api, &members, &needs).await?
         }
     };
-    rules::put(&mut given, "Name", own);
-    let question = Question::post("/volumes/create", Some(given));
-    let mut made = value(&call.api, member, question, ACT_WITHIN).await?;
+    rules::put(&mut given, "Name", local_name);
+    let request = NodeRequest::post("/volumes/create", Some(given));
+    let mut made = fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
     if !name.is_empty() {
         made["Name"] = name.into();
     }
     created(&made)
 }
 
-async fn place<'a>(api: &'a Api, members: &'a Members, wish: &Wish) -> Result<&'a Member, Refusal> {
-    let volumes = Question::get("/volumes");
-    let told = values(api, members.ready(), &volumes, LIST_WITHIN).await;
+async fn place<'a>(api: &'a Api, members: &'a Members, needs: &Requirements) -> Result<&'a Member, ApiError> {
+    let volumes = NodeRequest::get("/volumes");
+    let replies = fetch_all(api, members.ready(), &volumes, LIST_TIMEOUT).await;
     let candidates = members.iter().map(|member| {
-        let mut told = told.iter();
-        let told = told.find(|(other, _)| other.node.id == member.node.id);
-        let told = told.and_then(|(_, told)| told.as_ref().ok());
-        let volumes = told.and_then(|told| told["Volumes"].as_array());
+        let reply = replies.iter().find(|(other, _)| other.node.id == member.node.id);
+        let reply = reply.and_then(|(_, reply)| reply.as_ref().ok());
+        let volumes = reply.and_then(|reply| reply["Volumes"].as_array());
         Candidate {
-            answers: told.is_some(),
-            coming: volumes.map_or(0, Vec::len),
+            responded: reply.is_some(),
+            pending: volumes.map_or(0, Vec::len),
             ..Candidate::unknown(member)
         }
     });
     let candidates: Vec<_> = candidates.collect();
-    Ok(choose(wish, &candidates)?.member)
+    Ok(choose(needs, &candidates)?.member)
 }
 
 /// `docker volume rm`
-pub async fn remove(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let found = find(&call.api, &members, call.variable("name")).await;
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let found = find(&req.api, &members, req.variable("name")).await;
     let (member, volume) = match found {
-        Err(refusal) if refusal.status == StatusCode::NOT_FOUND && call.query.flag("force") => {
+        Err(error) if error.status == StatusCode::NOT_FOUND && req.query.flag("force") => {
             return done();
         }
         found => found?,
     };
-    let own = own_name(&volume);
-    let question = Question {
+    let local_name = own_name(&volume);
+    let request = NodeRequest {
         method: Method::DELETE,
-        ..Question::get(format!("/volumes/{own}")).with(call.query.clone())
+        ..NodeRequest::get(format!("/volumes/{local_name}")).with(req.query.clone())
     };
-    value(&call.api, member, question, ACT_WITHIN).await?;
+    fetch_json(&req.api, member, request, ACTION_TIMEOUT).await?;
     done()
 }
 
 /// `docker volume prune`
-pub async fn prune(call: Call) -> Reply {
-    let members = Members::of(&call.api).await?;
-    let question = Question::post("/volumes/prune", None).with(call.query.clone());
-    let told = values(&call.api, members.ready(), &question, ACT_WITHIN).await;
-    ok(&pruned(told, "VolumesDeleted", |_, name| name.clone())?)
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let members = Members::of(&req.api).await?;
+    let request = NodeRequest::post("/volumes/prune", None).with(req.query.clone());
+    let replies = fetch_all(&req.api, members.ready(), &request, ACTION_TIMEOUT).await;
+    ok(&pruned(replies, "VolumesDeleted", |_, name| name.clone())?)
 }
 
 #[cfg(test)]
@@ -228,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_several_nodes_use_says_which_node() {
+    fn duplicate_volume_names_get_a_node_prefix() {
         let members = Members::new(vec![node("n1", "h1"), node("n2", "h2")]);
         let lists = [&["data", "logs"][..], &["data"]];
         let lists = lists.map(|names| names.iter().map(|name| json!({"Name": name})).collect());

@@ -1,4 +1,4 @@
-//! Streams of processes in containers: `attach`, `exec`.
+//! `docker attach` and `docker exec`: streams between clients and container processes.
 
 use std::time::Duration;
 
@@ -12,39 +12,39 @@ use tokio::sync::mpsc;
 
 use super::containers;
 use super::input::{Exec, ExecStart};
-use crate::answer::{self, Refusal, Reply, ok};
-use crate::call::{Call, read};
-use crate::hijack::{self, Channel, MULTIPLEXED, RAW, frame};
-use crate::nodes::Io;
+use crate::response::{self, ApiError, ApiResult, ok};
+use crate::request::{ApiRequest, read};
+use crate::hijack::{self, Channel, Io, MULTIPLEXED, RAW, frame};
 use crate::version::ApiVersion;
 
-/// Largest piece of input that is passed on at once.
-const PIECE: usize = 64 << 10;
-/// For a client to read the headers of an answer before its stream begins. From Docker's engine nothing comes earlier.
-const AFTER_HEADERS: Duration = Duration::from_millis(5);
-/// Since this version the type of the content says whether there are frames.
-const SAYS_FRAMES: ApiVersion = ApiVersion(1, 42);
+/// Maximum bytes of input forwarded at once.
+const CHUNK_MAX: usize = 64 << 10;
+/// Delay that lets a client read the response headers before the stream starts. dockerd never sends
+/// data sooner.
+const HEADER_DELAY: Duration = Duration::from_millis(5);
+/// First API version in which the content type shows whether the stream is multiplexed.
+const MULTIPLEXED_SINCE: ApiVersion = ApiVersion(1, 42);
 
-/// What is passed between a client and a process.
+/// The streams to relay between a client and a process.
 #[derive(Clone, Debug)]
 struct Streams {
     tty: bool,
     stdin: bool,
     stdout: bool,
     stderr: bool,
-    /// Keys with which a person leaves a terminal and lets its process go on; none without a terminal.
+    /// Key sequence that detaches and leaves the process running; empty without a TTY.
     detach_keys: Vec<u8>,
 }
 
 impl Streams {
     fn content_type(&self, version: ApiVersion) -> &'static str {
-        match !self.tty && version >= SAYS_FRAMES {
+        match !self.tty && version >= MULTIPLEXED_SINCE {
             true => MULTIPLEXED,
             false => RAW,
         }
     }
 
-    /// What the client is sent of an output.
+    /// Encodes output for the client. Returns `None` if the channel was not requested.
     fn written(&self, channel: Channel, data: &Bytes) -> Option<Bytes> {
         let wanted = match channel {
             Channel::Stdout => self.stdout,
@@ -57,8 +57,8 @@ impl Streams {
     }
 }
 
-/// "ctrl-p,ctrl-q" as bytes of a terminal. An empty text is these two.
-fn detach_keys(text: &str) -> Result<Vec<u8>, Refusal> {
+/// Parses detach keys into terminal bytes. An empty string means "ctrl-p,ctrl-q".
+fn detach_keys(text: &str) -> Result<Vec<u8>, ApiError> {
     let text = if text.is_empty() {
         "ctrl-p,ctrl-q"
     } else {
@@ -72,17 +72,17 @@ fn detach_keys(text: &str) -> Result<Vec<u8>, Refusal> {
         _ => None,
     };
     let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
-    keys.ok_or_else(|| Refusal::bad(format!("Invalid detach keys ({text}) provided")))
+    keys.ok_or_else(|| ApiError::bad_request(format!("Invalid detach keys ({text}) provided")))
 }
 
-/// Finds the keys in what is typed, also when they come one by one.
-struct Escape {
+/// Detects the detach key sequence in input, even if it is split across reads.
+struct DetachDetector {
     keys: Vec<u8>,
     seen: usize,
 }
 
-impl Escape {
-    /// What of the input is for the process; `true` if the person has left with it.
+impl DetachDetector {
+    /// Returns the input to forward to the process, and whether the user has detached.
     fn pass(&mut self, typed: &[u8]) -> (Bytes, bool) {
         if self.keys.is_empty() {
             return (Bytes::copy_from_slice(typed), false);
@@ -96,7 +96,7 @@ impl Escape {
                 }
                 continue;
             }
-            // It was something else that began alike.
+            // A false start: forward the keys that were held back.
             passed.extend_from_slice(&self.keys[..self.seen]);
             self.seen = usize::from(byte == self.keys[0]);
             if self.seen == 0 {
@@ -107,22 +107,22 @@ impl Escape {
     }
 }
 
-/// Passes on both ways until the process ends, the client has gone, or the person leaves.
+/// Relays both directions until the process exits, the client disconnects or the user detaches.
 async fn pass(client: Box<dyn Io>, session: ExecSession, streams: Streams) {
     let (mut reader, mut writer) = tokio::io::split(client);
     let ExecSession {
         input, mut output, ..
     } = session;
-    let escape = Escape {
+    let escape = DetachDetector {
         keys: streams.detach_keys.clone(),
         seen: 0,
     };
     let stdin = streams.stdin;
     let typing = async move {
-        if pass_input(&mut reader, &input, escape, stdin).await {
+        if relay_input(&mut reader, &input, escape, stdin).await {
             return;
         }
-        // The end of the input is not that of the output.
+        // Keep relaying output after the input ends.
         std::future::pending::<()>().await;
     };
     let showing = async {
@@ -146,14 +146,14 @@ async fn pass(client: Box<dyn Io>, session: ExecSession, streams: Streams) {
     }
 }
 
-/// Passes on what is typed. Returns `true` if the person has left, `false` at the end of the input.
-async fn pass_input(
+/// Forwards the client's input. Returns `true` if the user detached, `false` at EOF.
+async fn relay_input(
     reader: &mut (impl tokio::io::AsyncRead + Unpin),
     input: &mpsc::Sender<ExecInput>,
-    mut escape: Escape,
+    mut escape: DetachDetector,
     wanted: bool,
 ) -> bool {
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; CHUNK_MAX];
     loop {
         match reader.read(&mut piece).await {
             Ok(0) | Err(_) => {
@@ -166,7 +166,7 @@ async fn pass_input(
             Ok(length) => {
                 let (passed, left) = escape.pass(&piece[..length]);
                 if !passed.is_empty() && input.send(ExecInput::Stdin(passed)).await.is_err() {
-                    // The process takes no more; its output says how it goes on.
+                    // The process has closed its input; the output side decides when to stop.
                     return false;
                 }
                 if left {
@@ -178,11 +178,11 @@ async fn pass_input(
 }
 
 /// `docker attach`, and `docker run` without -d
-pub async fn attach(call: Call) -> Reply {
-    let reference = call.variable("id").to_owned();
-    let own = containers(&call.api)?.clone();
-    let view = own.find(&reference)?;
-    let query = &call.query;
+pub async fn attach(req: ApiRequest) -> ApiResult {
+    let reference = req.variable("id").to_owned();
+    let handle = containers(&req.api)?.clone();
+    let view = handle.find(&reference)?;
+    let query = &req.query;
     let tty = (view.container.spec.as_ref()).is_some_and(|spec| spec.tty);
     let streams = Streams {
         tty,
@@ -194,24 +194,24 @@ pub async fn attach(call: Call) -> Reply {
             false => Vec::new(),
         },
     };
-    // Joined before the client is told to go on: it then starts the container, and misses nothing.
+    // Attach before responding: the client then starts the container and misses no output.
     let session = match query.flag("stream") {
-        true => Some(own.attach(&reference, streams.stdin).await?),
+        true => Some(handle.attach(&reference, streams.stdin).await?),
         false => None,
     };
-    // After that: what is said in between comes twice, and not never.
+    // Read the log after attaching, so that output in between is duplicated rather than lost.
     let earlier = match query.flag("logs") {
-        true => Some(own.logs(&reference, Default::default()).await?),
+        true => Some(handle.logs(&reference, Default::default()).await?),
         false => None,
     };
-    let content_type = streams.content_type(call.version);
+    let content_type = streams.content_type(req.version);
     Ok(hijack::stream(
-        call,
+        req,
         content_type,
         move |mut client| async move {
             if let Some(mut lines) = earlier {
-                // Clients in Python lose what comes together with the headers.
-                tokio::time::sleep(AFTER_HEADERS).await;
+                // Python clients lose data that arrives together with the headers.
+                tokio::time::sleep(HEADER_DELAY).await;
                 while let Some(Ok(line)) = futures::StreamExt::next(&mut lines).await {
                     let channel = match line.stderr {
                         true => Channel::Stderr,
@@ -231,31 +231,31 @@ pub async fn attach(call: Call) -> Reply {
     ))
 }
 
-/// Height and width of the client's terminal.
-fn size(call: &Call) -> Result<(u16, u16), Refusal> {
-    let number = |name: &str| -> Result<u16, Refusal> {
-        let text = call.query.get(name);
+/// Reads the terminal's height and width from the query.
+fn size(req: &ApiRequest) -> Result<(u16, u16), ApiError> {
+    let number = |name: &str| -> Result<u16, ApiError> {
+        let text = req.query.get(name);
         text.parse()
-            .map_err(|_| Refusal::bad(format!("invalid resize {name}: {text:?}")))
+            .map_err(|_| ApiError::bad_request(format!("invalid resize {name}: {text:?}")))
     };
     Ok((number("h")?, number("w")?))
 }
 
-/// The terminal of a container has another size now.
-pub async fn resize(call: Call) -> Reply {
-    let (rows, columns) = size(&call)?;
-    let own = containers(&call.api)?;
-    own.resize(call.variable("id"), rows, columns).await?;
-    Ok(answer::empty(StatusCode::OK))
+/// Resizes a container's terminal.
+pub async fn resize(req: ApiRequest) -> ApiResult {
+    let (rows, columns) = size(&req)?;
+    let handle = containers(&req.api)?;
+    handle.resize(req.variable("id"), rows, columns).await?;
+    Ok(response::empty(StatusCode::OK))
 }
 
-/// Makes a process ready.
-pub async fn exec_create(mut call: Call) -> Reply {
-    let given = call.value().await?;
+/// Creates an exec instance.
+pub async fn exec_create(mut req: ApiRequest) -> ApiResult {
+    let given = req.value().await?;
     let exec: Exec = read(given.clone())?;
     let command = exec.cmd.0.unwrap_or_default();
     if command.is_empty() {
-        return Err(Refusal::bad("No exec command specified"));
+        return Err(ApiError::bad_request("No exec command specified"));
     }
     if !exec.detach_keys.is_empty() {
         detach_keys(&exec.detach_keys)?;
@@ -272,13 +272,13 @@ pub async fn exec_create(mut call: Call) -> Reply {
         },
         docker_config: given.to_string(),
     };
-    let id = containers(&call.api)?
-        .exec_create(call.variable("id"), new)
+    let id = containers(&req.api)?
+        .exec_create(req.variable("id"), new)
         .await?;
-    Ok(answer::json(StatusCode::CREATED, &json!({"Id": id})))
+    Ok(response::json(StatusCode::CREATED, &json!({"Id": id})))
 }
 
-/// Rows and columns; 24 × 80 if they are not known.
+/// Returns rows and columns, defaulting to 24 × 80.
 fn console(size: Option<&[u16]>) -> (u16, u16) {
     match size {
         Some([rows, columns]) if *rows > 0 && *columns > 0 => (*rows, *columns),
@@ -286,22 +286,22 @@ fn console(size: Option<&[u16]>) -> (u16, u16) {
     }
 }
 
-/// Starts it, and shows what it says.
-pub async fn exec_start(mut call: Call) -> Reply {
-    let given: ExecStart = call.json().await?;
-    let id = call.variable("id").to_owned();
-    let own = containers(&call.api)?.clone();
-    let exec = own.exec_inspect(&id)?;
+/// Starts an exec instance and streams its output.
+pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
+    let given: ExecStart = req.json().await?;
+    let id = req.variable("id").to_owned();
+    let handle = containers(&req.api)?.clone();
+    let exec = handle.exec_inspect(&id)?;
     if exec.running || exec.exit_code.is_some() {
-        return Err(Refusal::new(
+        return Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("exec command {id} has already been started"),
         ));
     }
     let size = exec.tty.then(|| console(given.console_size.as_deref()));
     if given.detach {
-        let session = own.exec_start(&id, true, size).await?;
-        // Its output is read by nobody, and must not hold it up.
+        let session = handle.exec_start(&id, true, size).await?;
+        // Discard the output so that the process does not block on it.
         tokio::spawn(async move {
             let ExecSession {
                 mut output, input, ..
@@ -309,29 +309,30 @@ pub async fn exec_start(mut call: Call) -> Reply {
             let _ = input.send(ExecInput::Close).await;
             while output.recv().await.is_some() {}
         });
-        return Ok(answer::empty(StatusCode::OK));
+        return Ok(response::empty(StatusCode::OK));
     }
-    let asked: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
-    let asked: Exec = read(asked)?;
+    let config: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
+    let config: Exec = read(config)?;
     let streams = Streams {
-        // Clients say here whether they read frames, and some read them of a terminal, too.
+        // This flag selects the framing; some clients expect frames even from a terminal.
         tty: given.tty,
-        stdin: asked.attach_stdin,
-        stdout: asked.attach_stdout,
-        stderr: asked.attach_stderr,
+        stdin: config.attach_stdin,
+        stdout: config.attach_stdout,
+        stderr: config.attach_stderr,
         detach_keys: match exec.tty {
-            true => detach_keys(&asked.detach_keys)?,
+            true => detach_keys(&config.detach_keys)?,
             false => Vec::new(),
         },
     };
-    let content_type = streams.content_type(call.version);
+    let content_type = streams.content_type(req.version);
     Ok(hijack::stream(
-        call,
+        req,
         content_type,
         move |mut client| async move {
-            match own.exec_start(&id, false, size).await {
+            match handle.exec_start(&id, false, size).await {
                 Ok(session) => pass(client, session, streams).await,
-                // Clients have the headers already: they show what comes, and ask for the exit code.
+                // The headers are already sent, so report the error as output. Clients print it and
+                // then fetch the exit code.
                 Err(error) => {
                     let text =
                         Bytes::from(format!("{}\r\n", swarm_text::escape(&error.to_string())));
@@ -347,19 +348,19 @@ pub async fn exec_start(mut call: Call) -> Reply {
     ))
 }
 
-/// The terminal of such a process has another size now.
-pub async fn exec_resize(call: Call) -> Reply {
-    let (rows, columns) = size(&call)?;
-    let own = containers(&call.api)?;
-    own.exec_resize(call.variable("id"), rows, columns).await?;
-    Ok(answer::empty(StatusCode::OK))
+/// Resizes an exec instance's terminal.
+pub async fn exec_resize(req: ApiRequest) -> ApiResult {
+    let (rows, columns) = size(&req)?;
+    let handle = containers(&req.api)?;
+    handle.exec_resize(req.variable("id"), rows, columns).await?;
+    Ok(response::empty(StatusCode::OK))
 }
 
-/// What is known of it: clients read the exit code here.
-pub async fn exec_inspect(call: Call) -> Reply {
-    let exec = containers(&call.api)?.exec_inspect(call.variable("id"))?;
-    let asked: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
-    let asked: Exec = read(asked)?;
+/// Inspects an exec instance. Clients read the exit code here.
+pub async fn exec_inspect(req: ApiRequest) -> ApiResult {
+    let exec = containers(&req.api)?.exec_inspect(req.variable("id"))?;
+    let config: Value = serde_json::from_str(&exec.docker_config).unwrap_or_default();
+    let config: Exec = read(config)?;
     let (program, arguments) = match exec.command.split_first() {
         Some((program, arguments)) => (program.as_str(), arguments),
         None => ("", &[][..]),
@@ -372,12 +373,12 @@ pub async fn exec_inspect(call: Call) -> Reply {
             "tty": exec.tty,
             "entrypoint": program,
             "arguments": arguments,
-            "privileged": asked.privileged,
+            "privileged": config.privileged,
             "user": exec.user,
         },
-        "OpenStdin": asked.attach_stdin,
-        "OpenStderr": asked.attach_stderr,
-        "OpenStdout": asked.attach_stdout,
+        "OpenStdin": config.attach_stdin,
+        "OpenStderr": config.attach_stderr,
+        "OpenStdout": config.attach_stdout,
         "CanRemove": exec.exit_code.is_some(),
         "ContainerID": exec.container,
         "DetachKeys": "",
@@ -393,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_to_leave_are_read() {
+    fn detach_keys_are_parsed() {
         assert_eq!(detach_keys("").unwrap(), [16, 17]);
         assert_eq!(detach_keys("ctrl-a,x,ctrl-[").unwrap(), [1, b'x', 27]);
         assert!(detach_keys("ctrl-").is_err());
@@ -401,15 +402,15 @@ mod tests {
     }
 
     #[test]
-    fn keys_to_leave_are_found_piece_by_piece_and_others_pass() {
-        let mut escape = Escape {
+    fn detach_keys_are_detected_across_reads_and_other_input_passes() {
+        let mut escape = DetachDetector {
             keys: vec![16, 17],
             seen: 0,
         };
         assert_eq!(escape.pass(b"ab\x10"), (Bytes::from("ab"), false));
         assert_eq!(escape.pass(b"c\x10\x10"), (Bytes::from("\x10c\x10"), false));
         assert_eq!(escape.pass(b"\x11rest"), (Bytes::new(), true));
-        let mut none = Escape {
+        let mut none = DetachDetector {
             keys: Vec::new(),
             seen: 0,
         };
@@ -422,13 +423,13 @@ mod tests {
         mpsc::Sender<ExecOutput>,
     ) {
         let (input, typed) = mpsc::channel(4);
-        let (said, output) = mpsc::channel(4);
+        let (emitted, output) = mpsc::channel(4);
         let session = ExecSession {
             pid: 1,
             input,
             output,
         };
-        (session, typed, said)
+        (session, typed, emitted)
     }
 
     fn streams(tty: bool) -> Streams {
@@ -443,15 +444,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_that_ends_its_input_still_gets_all_output() {
-        let (session, mut typed, said) = session();
+        let (session, mut typed, emitted) = session();
         let (mut client, ours) = tokio::io::duplex(1024);
         let passing = tokio::spawn(pass(Box::new(ours), session, streams(false)));
         client.write_all(b"in").await.unwrap();
         client.shutdown().await.unwrap();
         assert!(matches!(typed.recv().await, Some(ExecInput::Stdin(data)) if data == "in"));
         assert!(matches!(typed.recv().await, Some(ExecInput::Close)));
-        said.send(ExecOutput::Stderr("out".into())).await.unwrap();
-        said.send(ExecOutput::Exit(0)).await.unwrap();
+        emitted.send(ExecOutput::Stderr("out".into())).await.unwrap();
+        emitted.send(ExecOutput::Exit(0)).await.unwrap();
         let mut all = Vec::new();
         client.read_to_end(&mut all).await.unwrap();
         assert_eq!(all, b"\x02\0\0\0\0\0\0\x03out");

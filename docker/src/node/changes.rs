@@ -1,14 +1,14 @@
-//! Instructions of a Dockerfile that an imported image is to have. Pure.
+//! Parses the Dockerfile instructions of `docker import --change`. Pure.
 
 use serde_json::{Map, Value, json};
 
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// The configuration that they make, one after the other: "CMD [\"nginx\"]", "ENV A=1".
+/// Builds an image configuration by applying instructions such as `ENV A=1` in order.
 ///
 /// # Errors
-/// There is no such instruction, or it makes no sense.
-pub fn config<'a>(changes: impl Iterator<Item = &'a str>) -> Result<Value, Refusal> {
+/// Fails if an instruction is unknown or malformed.
+pub fn config<'a>(changes: impl Iterator<Item = &'a str>) -> Result<Value, ApiError> {
     let mut config = Map::new();
     for line in changes.flat_map(str::lines).map(str::trim) {
         if !line.is_empty() {
@@ -18,12 +18,12 @@ pub fn config<'a>(changes: impl Iterator<Item = &'a str>) -> Result<Value, Refus
     Ok(config.into())
 }
 
-fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), Refusal> {
+fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), ApiError> {
     let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let rest = rest.trim();
     let wrong = || {
-        Refusal::bad(format!(
-            "{line:?} makes no sense: see the reference of Dockerfiles"
+        ApiError::bad_request(format!(
+            "invalid instruction {line:?}: see the Dockerfile reference"
         ))
     };
     if rest.is_empty() {
@@ -71,7 +71,7 @@ fn apply(config: &mut Map<String, Value>, line: &str) -> Result<(), Refusal> {
             }
         }
         _ => {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "{word} is not a valid change command: use CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, STOPSIGNAL, USER, VOLUME or WORKDIR"
             )));
         }
@@ -84,7 +84,7 @@ fn put(config: &mut Map<String, Value>, key: &str, name: String, value: Value) {
     map[name] = value;
 }
 
-/// A list of words, or a line for the shell.
+/// Parses a command in exec form or shell form.
 fn command(text: &str) -> Value {
     match serde_json::from_str::<Vec<String>>(text) {
         Ok(words) => words.into(),
@@ -92,7 +92,7 @@ fn command(text: &str) -> Value {
     }
 }
 
-/// "A=1 B='2 3'", or "A 1 2".
+/// Parses key-value pairs in the form "A=1 B='2 3'" or "A 1 2".
 fn pairs(text: &str) -> Option<Vec<(String, String)>> {
     let words = shlex::split(text)?;
     if !words.first()?.contains('=') {
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instructions_make_a_configuration() {
+    fn instructions_build_an_image_configuration() {
         let lines = [
             "CMD [\"nginx\", \"-g\"]",
             "entrypoint run it",

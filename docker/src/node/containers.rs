@@ -1,4 +1,4 @@
-//! `docker container`: people's own containers, and those of this node's tasks.
+//! `docker container` for this node's standalone containers and task containers.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -22,26 +22,26 @@ use super::input::{Create, HostConfig};
 use super::show::{NetworkName, NetworkNames};
 use super::{create, show, status, warnings};
 use crate::Api;
-use crate::answer::{self, Refusal, Reply, empty, ok};
-use crate::call::{Call, read};
+use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::request::{ApiRequest, read};
 use crate::filters::Filters;
 use crate::hijack::{MULTIPLEXED, RAW};
-use crate::swarm::logs::Wanted;
+use crate::swarm::logs::LogQuery;
 use crate::version::ApiVersion;
 
-/// Clients of older versions expect that others may join a container's shared memory.
-const SHARES_MEMORY_BEFORE: ApiVersion = ApiVersion(1, 40);
+/// Before this API version, a container's IPC namespace is shareable by default.
+const PRIVATE_IPC_SINCE: ApiVersion = ApiVersion(1, 40);
 
-fn own(call: &Call) -> Result<&Containers, Refusal> {
-    super::containers(&call.api)
+fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
+    super::containers(&req.api)
 }
 
-fn done() -> Reply {
+fn done() -> ApiResult {
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// Names of the networks that containers of this node can be on.
-pub async fn network_names(api: &Api) -> Result<NetworkNames, Refusal> {
+/// Returns the names of the networks that this node's containers can join.
+pub async fn network_names(api: &Api) -> Result<NetworkNames, ApiError> {
     let request = ListLocalNetworksRequest {};
     let held = api.local().list_local_networks(request).await?.into_inner();
     let held = held.networks.into_iter().map(|network| {
@@ -63,40 +63,40 @@ pub async fn network_names(api: &Api) -> Result<NetworkNames, Refusal> {
 }
 
 /// `docker ps`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&[
         "ancestor", "before", "exited", "expose", "health", "id", "is-task", "label", "name",
         "network", "publish", "since", "status", "volume",
     ])?;
-    let limit = call.query.number::<i64>("limit")?.unwrap_or_default();
-    let own = own(&call)?;
-    let names = network_names(&call.api).await?;
-    let chosen = Chosen::new(&filters, own, &names)?;
-    // A state that is asked for by name is shown, as are the last containers whatever their state.
-    let all = call.query.flag("all")
+    let limit = req.query.number::<i64>("limit")?.unwrap_or_default();
+    let handle = handle(&req)?;
+    let names = network_names(&req.api).await?;
+    let chosen = ListFilter::new(&filters, handle, &names)?;
+    // A limit or a state filter implies `--all`.
+    let all = req.query.flag("all")
         || limit > 0
         || ["status", "exited"]
             .iter()
             .any(|name| !filters.of(name).is_empty());
-    let found = own.list().into_iter();
+    let found = handle.list().into_iter();
     let is_up =
         |view: &ContainerView| view.is_running() || view.phase() == ContainerPhase::Restarting;
     let found = found.filter(|view| (all || is_up(view)) && chosen.has(view));
     let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0);
     let mut lines = Vec::new();
     for view in found.take(limit.unwrap_or(usize::MAX)) {
-        let sizes = match call.query.flag("size") {
-            true => Some(own.sizes(&view.docker_id).await?),
+        let sizes = match req.query.flag("size") {
+            true => Some(handle.sizes(&view.docker_id).await?),
             false => None,
         };
-        lines.push(show::line(&view, &names, sizes, call.api.data_dir()));
+        lines.push(show::line(&view, &names, sizes, req.api.data_dir()));
     }
     ok(&lines.into())
 }
 
-/// Which containers a list is of.
-struct Chosen<'a> {
+/// The parsed filters of a container list.
+struct ListFilter<'a> {
     filters: &'a Filters,
     names: &'a NetworkNames,
     exited: BTreeSet<i32>,
@@ -104,15 +104,15 @@ struct Chosen<'a> {
     since: Option<Timestamp>,
 }
 
-impl<'a> Chosen<'a> {
+impl<'a> ListFilter<'a> {
     fn new(
         filters: &'a Filters,
-        own: &Containers,
+        handle: &Containers,
         names: &'a NetworkNames,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, ApiError> {
         let code = |text: &String| {
             text.parse()
-                .map_err(|_| Refusal::bad(format!("invalid filter 'exited={text}'")))
+                .map_err(|_| ApiError::bad_request(format!("invalid filter 'exited={text}'")))
         };
         let states = [
             "created",
@@ -126,23 +126,23 @@ impl<'a> Chosen<'a> {
         if let Some(state) =
             (filters.of("status").iter()).find(|state| !states.contains(&state.as_str()))
         {
-            return Err(Refusal::bad(format!("invalid filter 'status={state}'")));
+            return Err(ApiError::bad_request(format!("invalid filter 'status={state}'")));
         }
         let healths = ["none", "starting", "healthy", "unhealthy"];
         if let Some(health) =
             (filters.of("health").iter()).find(|health| !healths.contains(&health.as_str()))
         {
             let text = format!("unrecognised filter value for health: {health}");
-            return Err(Refusal::bad(text));
+            return Err(ApiError::bad_request(text));
         }
         for port in filters.of("publish").iter().chain(filters.of("expose")) {
             port_range(port)?;
         }
         filters.flag("is-task")?;
-        let made = |name: &str| -> Result<Option<Timestamp>, Refusal> {
+        let made = |name: &str| -> Result<Option<Timestamp>, ApiError> {
             match filters.of(name) {
                 [] => Ok(None),
-                [reference, ..] => Ok(own.find(reference)?.container.created_at),
+                [reference, ..] => Ok(handle.find(reference)?.container.created_at),
             }
         };
         Ok(Self {
@@ -188,7 +188,7 @@ impl<'a> Chosen<'a> {
             let name = bare.rsplit_once(':').map_or(bare, |(name, _)| name);
             bare == wanted
                 || name == wanted
-                // Without a tag it is the one that is called latest.
+                // An image without a tag means "latest".
                 || (name == bare && *wanted == format!("{bare}:latest"))
                 || container.image_id == *wanted
                 || container
@@ -225,27 +225,27 @@ impl<'a> Chosen<'a> {
     }
 }
 
-/// "3", "0-3"
+/// Parses a number or range, such as "3" or "0-3".
 fn range(text: &str) -> Option<RangeInclusive<u32>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
-/// "80", "8000-8080/udp"
-fn port_range(text: &str) -> Result<(RangeInclusive<u32>, &str), Refusal> {
+/// Parses a port or port range, such as "80" or "8000-8080/udp".
+fn port_range(text: &str) -> Result<(RangeInclusive<u32>, &str), ApiError> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let wrong = || Refusal::bad(format!("invalid port specification: {text:?}"));
+    let wrong = || ApiError::bad_request(format!("invalid port specification: {text:?}"));
     Ok((range(number).ok_or_else(wrong)?, protocol))
 }
 
-/// Refuses processors that this machine does not have.
-fn check_processors(host: &HostConfig) -> Result<(), Refusal> {
+/// Rejects CPU limits and CPU sets that exceed this host's processors.
+fn check_processors(host: &HostConfig) -> Result<(), ApiError> {
     let number = std::thread::available_parallelism().map_or(1, usize::from);
     let most = i64::try_from(number)
         .unwrap_or(i64::MAX)
         .saturating_mul(1_000_000_000);
     if host.nano_cpus < 0 || host.nano_cpus > most {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "range of CPUs is from 0.01 to {number}.00, as there are only {number} CPUs available"
         )));
     }
@@ -256,7 +256,7 @@ fn check_processors(host: &HostConfig) -> Result<(), Refusal> {
     };
     let there = numbers(&online);
     if !there.is_empty() && !numbers(&host.cpuset_cpus).is_subset(&there) {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "requested CPUs are not available - requested {}, available: {}",
             host.cpuset_cpus,
             online.trim()
@@ -266,18 +266,18 @@ fn check_processors(host: &HostConfig) -> Result<(), Refusal> {
 }
 
 /// `docker create`, and the first half of `docker run`
-pub async fn create(mut call: Call) -> Reply {
-    let given = call.value().await?;
-    let own = own(&call)?.clone();
+pub async fn create(mut req: ApiRequest) -> ApiResult {
+    let given = req.value().await?;
+    let handle = handle(&req)?.clone();
     let image = given.as_object().into_iter().flatten();
     let mut image = image.filter(|(key, _)| key.eq_ignore_ascii_case("Image"));
     let image = image.next().and_then(|(_, image)| image.as_str());
     let image = match image {
-        None | Some("") => return Err(Refusal::bad("no image was specified")),
-        Some(image) => own.images().inspect(image).await?,
+        None | Some("") => return Err(ApiError::bad_request("no image was specified")),
+        Some(image) => handle.images().inspect(image).await?,
     };
-    let mut new = create::container(call.query.get("name"), &given, &image.config)?;
-    if call.version < SHARES_MEMORY_BEFORE
+    let mut new = create::container(req.query.get("name"), &given, &image.config)?;
+    if req.version < PRIVATE_IPC_SINCE
         && let Some(host) = &mut new.container.host
         && host.ipc_mode.is_empty()
     {
@@ -285,34 +285,34 @@ pub async fn create(mut call: Call) -> Reply {
     }
     let host = read::<Create>(given)?.host_config;
     check_processors(&host)?;
-    let made = own.create(new).await.map_err(|error| match error.kind {
-        // Clients would take the image for missing, and fetch it.
-        ErrorKind::NotFound => Refusal::bad(error.message),
+    let made = handle.create(new).await.map_err(|error| match error.kind {
+        // On a 404, clients would assume that the image is missing and pull it.
+        ErrorKind::NotFound => ApiError::bad_request(error.message),
         _ => error.into(),
     })?;
     let warnings = warnings::of(&host);
-    Ok(answer::json(
+    Ok(response::json(
         StatusCode::CREATED,
         &json!({"Id": made.docker_id, "Warnings": warnings}),
     ))
 }
 
 /// `docker inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let own = own(&call)?;
-    let view = own.find(call.variable("id"))?;
-    let names = network_names(&call.api).await?;
-    let sizes = match call.query.flag("size") {
-        true => Some(own.sizes(&view.docker_id).await?),
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let handle = handle(&req)?;
+    let view = handle.find(req.variable("id"))?;
+    let names = network_names(&req.api).await?;
+    let sizes = match req.query.flag("size") {
+        true => Some(handle.sizes(&view.docker_id).await?),
         false => None,
     };
-    let exec_ids = own.exec_ids(&view);
-    let data_dir = call.api.data_dir();
+    let exec_ids = handle.exec_ids(&view);
+    let data_dir = req.api.data_dir();
     ok(&show::inspect(&view, &names, &exec_ids, sizes, data_dir))
 }
 
-/// 204, or 304 if there was nothing to do.
-fn changed(changed: bool) -> Reply {
+/// Responds with 204, or with 304 if nothing changed.
+fn changed(changed: bool) -> ApiResult {
     Ok(empty(match changed {
         true => StatusCode::NO_CONTENT,
         false => StatusCode::NOT_MODIFIED,
@@ -320,13 +320,13 @@ fn changed(changed: bool) -> Reply {
 }
 
 /// `docker start`, and the second half of `docker run`
-pub async fn start(call: Call) -> Reply {
-    changed(own(&call)?.start(call.variable("id")).await?)
+pub async fn start(req: ApiRequest) -> ApiResult {
+    changed(handle(&req)?.start(req.variable("id")).await?)
 }
 
-fn stop_options(call: &Call) -> Result<StopOptions, Refusal> {
-    let signal = call.query.get("signal");
-    let seconds = call.query.number::<i64>("t")?;
+fn stop_options(req: &ApiRequest) -> Result<StopOptions, ApiError> {
+    let signal = req.query.get("signal");
+    let seconds = req.query.number::<i64>("t")?;
     Ok(StopOptions {
         signal: (!signal.is_empty()).then(|| signal.to_owned()),
         grace: seconds
@@ -335,48 +335,48 @@ fn stop_options(call: &Call) -> Result<StopOptions, Refusal> {
 }
 
 /// `docker stop`
-pub async fn stop(call: Call) -> Reply {
-    let how = stop_options(&call)?;
-    changed(own(&call)?.stop(call.variable("id"), how).await?)
+pub async fn stop(req: ApiRequest) -> ApiResult {
+    let how = stop_options(&req)?;
+    changed(handle(&req)?.stop(req.variable("id"), how).await?)
 }
 
 /// `docker restart`
-pub async fn restart(call: Call) -> Reply {
-    let how = stop_options(&call)?;
-    own(&call)?.restart(call.variable("id"), how).await?;
+pub async fn restart(req: ApiRequest) -> ApiResult {
+    let how = stop_options(&req)?;
+    handle(&req)?.restart(req.variable("id"), how).await?;
     done()
 }
 
 /// `docker kill`
-pub async fn kill(call: Call) -> Reply {
-    own(&call)?
-        .kill(call.variable("id"), call.query.get("signal"))
+pub async fn kill(req: ApiRequest) -> ApiResult {
+    handle(&req)?
+        .kill(req.variable("id"), req.query.get("signal"))
         .await?;
     done()
 }
 
 /// `docker pause`
-pub async fn pause(call: Call) -> Reply {
-    own(&call)?.pause(call.variable("id")).await?;
+pub async fn pause(req: ApiRequest) -> ApiResult {
+    handle(&req)?.pause(req.variable("id")).await?;
     done()
 }
 
 /// `docker unpause`
-pub async fn unpause(call: Call) -> Reply {
-    own(&call)?.unpause(call.variable("id")).await?;
+pub async fn unpause(req: ApiRequest) -> ApiResult {
+    handle(&req)?.unpause(req.variable("id")).await?;
     done()
 }
 
 /// `docker rename`
-pub async fn rename(call: Call) -> Reply {
-    let name = call.query.get("name").trim_start_matches('/');
-    own(&call)?.rename(call.variable("id"), name).await?;
+pub async fn rename(req: ApiRequest) -> ApiResult {
+    let name = req.query.get("name").trim_start_matches('/');
+    handle(&req)?.rename(req.variable("id"), name).await?;
     done()
 }
 
 /// `docker update`
-pub async fn update(mut call: Call) -> Reply {
-    let host: HostConfig = read(call.value().await?)?;
+pub async fn update(mut req: ApiRequest) -> ApiResult {
+    let host: HostConfig = read(req.value().await?)?;
     let change = UpdateContainer {
         resources: Some(ResourceRequirements {
             limits: Some(Resources {
@@ -393,76 +393,77 @@ pub async fn update(mut call: Call) -> Reply {
         },
         docker_config: None,
     };
-    own(&call)?.update(call.variable("id"), change).await?;
+    handle(&req)?.update(req.variable("id"), change).await?;
     ok(&json!({"Warnings": null}))
 }
 
 /// `docker rm`
-pub async fn remove(call: Call) -> Reply {
-    if call.query.flag("link") {
-        // "box/database": what box calls another one.
-        let (reference, alias) = (call.variable("id").rsplit_once('/')).ok_or_else(|| {
-            Refusal::bad("Conflict, cannot remove the default link name of the container")
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    if req.query.flag("link") {
+        // "box/database" names the link with alias "database" in container "box".
+        let (reference, alias) = (req.variable("id").rsplit_once('/')).ok_or_else(|| {
+            ApiError::bad_request("Conflict, cannot remove the default link name of the container")
         })?;
-        own(&call)?.unlink(reference, alias).await?;
+        handle(&req)?.unlink(reference, alias).await?;
         return done();
     }
     let how = Remove {
-        force: call.query.flag("force"),
-        volumes: call.query.flag("v"),
+        force: req.query.flag("force"),
+        volumes: req.query.flag("v"),
     };
-    own(&call)?.remove(call.variable("id"), how).await?;
+    handle(&req)?.remove(req.variable("id"), how).await?;
     done()
 }
 
-/// `docker wait`, and how `docker run` learns the exit code. The headers are sent at once: clients start the container then.
-pub async fn wait(call: Call) -> Reply {
-    let until = match call.query.get("condition") {
+/// `docker wait`, also used by `docker run` for the exit code. Sends the headers at once, because
+/// clients wait for them before starting the container.
+pub async fn wait(req: ApiRequest) -> ApiResult {
+    let until = match req.query.get("condition") {
         "" | "not-running" => WaitUntil::NotRunning,
         "next-exit" => WaitUntil::NextExit,
         "removed" => WaitUntil::Removed,
-        other => return Err(Refusal::bad(format!("invalid condition: {other:?}"))),
+        other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
     };
-    let ended = own(&call)?.wait(call.variable("id"), until)?;
-    let told = ended.map(|ended| {
-        let mut told = match ended.error.as_str() {
+    let ended = handle(&req)?.wait(req.variable("id"), until)?;
+    let body = ended.map(|ended| {
+        let mut body = match ended.error.as_str() {
             "" => json!({"StatusCode": ended.code}),
             error => {
                 json!({"StatusCode": ended.code, "Error": {"Message": swarm_text::escape(error)}})
             }
         }
         .to_string();
-        told.push('\n');
-        Bytes::from(told)
+        body.push('\n');
+        Bytes::from(body)
     });
-    Ok(answer::stream("application/json", told.into_stream()))
+    Ok(response::stream("application/json", body.into_stream()))
 }
 
 /// `docker logs`
-pub async fn logs(call: Call) -> Reply {
-    let own = own(&call)?;
-    let view = own.find(call.variable("id"))?;
-    // A number that is none is all of it here.
-    let wanted = match call.query.get("tail").parse::<i64>() {
-        Ok(_) => Wanted::of(&call.query)?,
-        Err(_) => Wanted::of(&call.query.clone().with("tail", ""))?,
+pub async fn logs(req: ApiRequest) -> ApiResult {
+    let handle = handle(&req)?;
+    let view = handle.find(req.variable("id"))?;
+    // On this endpoint a non-numeric `tail` means all lines.
+    let wanted = match req.query.get("tail").parse::<i64>() {
+        Ok(_) => LogQuery::of(&req.query)?,
+        Err(_) => LogQuery::of(&req.query.clone().with("tail", ""))?,
     };
-    let kept: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
-    if kept["HostConfig"]["LogConfig"]["Type"] == "none" {
-        return Err(Refusal::unsupported(
+    let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
+    if stored["HostConfig"]["LogConfig"]["Type"] == "none" {
+        return Err(ApiError::unsupported(
             "configured logging driver does not support reading",
         ));
     }
     let framed = !view.container.spec.as_ref().is_some_and(|spec| spec.tty);
     let nanos = |at: Timestamp| i128::from(at.seconds) * 1_000_000_000 + i128::from(at.nanos);
     let options = LogOptions {
-        // What does not run says nothing more.
+        // A container that has never started has no output to follow.
         follow: wanted.request.follow && view.phase() != ContainerPhase::Created,
         tail: wanted.request.tail,
         since_nanos: wanted.request.since.map(nanos),
         until_nanos: wanted.request.until.map(nanos),
     };
-    let lines = own.logs(&view.docker_id, options).await?;
+    let lines = handle.logs(&view.docker_id, options).await?;
     let pieces = lines.filter_map(move |line| {
         let line = line.ok().and_then(|line| {
             let at = line.time_nanos;
@@ -478,26 +479,26 @@ pub async fn logs(call: Call) -> Reply {
         });
         std::future::ready(line)
     });
-    Ok(answer::stream(
+    Ok(response::stream(
         if framed { MULTIPLEXED } else { RAW },
         pieces,
     ))
 }
 
 /// `docker top`
-pub async fn top(call: Call) -> Reply {
-    let arguments = match call.query.get("ps_args") {
+pub async fn top(req: ApiRequest) -> ApiResult {
+    let arguments = match req.query.get("ps_args") {
         "" => "-ef",
         arguments => arguments,
     };
     let arguments: Vec<String> = arguments.split_whitespace().map(str::to_owned).collect();
-    let table = own(&call)?.top(call.variable("id"), &arguments).await?;
+    let table = handle(&req)?.top(req.variable("id"), &arguments).await?;
     ok(&json!({"Titles": table.titles, "Processes": table.processes}))
 }
 
 /// `docker diff`
-pub async fn changes(call: Call) -> Reply {
-    let changes = own(&call)?.changes(call.variable("id")).await?;
+pub async fn changes(req: ApiRequest) -> ApiResult {
+    let changes = handle(&req)?.changes(req.variable("id")).await?;
     let shown = changes.iter().map(|change| {
         let kind = match change.kind {
             ChangeKind::Modified => 0,
@@ -514,8 +515,8 @@ pub async fn changes(call: Call) -> Reply {
 }
 
 /// `docker container prune`
-pub async fn prune(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["label", "label!", "until"])?;
     let until = filters.until()?;
     let chosen = |view: &ContainerView| {
@@ -523,7 +524,7 @@ pub async fn prune(call: Call) -> Reply {
         let made = view.container.created_at.unwrap_or_default();
         filters.labels(&spec.labels) && until.is_none_or(|until| made.seconds < until)
     };
-    let pruned = own(&call)?.prune(chosen).await?;
+    let pruned = handle(&req)?.prune(chosen).await?;
     let removed = (!pruned.removed.is_empty()).then_some(pruned.removed);
     ok(&json!({"ContainersDeleted": removed, "SpaceReclaimed": pruned.reclaimed}))
 }

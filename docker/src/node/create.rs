@@ -1,4 +1,4 @@
-//! A container from Docker's JSON into our messages. Pure.
+//! Converts Docker's container create request into protobuf messages. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +13,28 @@ use swarm_proto::v1::{
 
 use super::input::{Create, DeviceRequest, Endpoint, HostConfig, RestartPolicy};
 use super::warnings;
-use crate::answer::Refusal;
-use crate::call::read;
+use crate::response::ApiError;
+use crate::request::read;
 use crate::fields::span;
-use crate::swarm::extra::asks_nothing;
-use crate::swarm::read::{absent, healthcheck, mount};
+use crate::swarm::extra::is_unset;
+use crate::swarm::read::{reject_if_set, healthcheck, mount};
 
-/// A container that a client asks for. `image` is the configuration of its image, in Docker's form.
+/// Converts a create request. `image` is the image's configuration in Docker's JSON format.
 ///
 /// # Errors
-/// Something has the wrong type, makes no sense, or is a feature that this engine does not have.
-pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContainer, Refusal> {
+/// Fails if a field has the wrong type, is invalid, or requests an unsupported feature.
+pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContainer, ApiError> {
     let create: Create = read(given.clone())?;
     if create.image.is_empty() {
-        return Err(Refusal::bad("no image was specified"));
+        return Err(ApiError::bad_request("no image was specified"));
     }
-    refuse(&create)?;
+    reject_unsupported(&create)?;
     let merged = with_image(&create, given, image);
     let effective: Create = read(merged.clone())?;
     let log_driver = warnings::log_driver(&create.host_config.log_config)?;
     let mut host = create.host_config;
     if host.memory > 0 && host.memory_swap == 0 {
-        // As Docker has it: as much swap as memory.
+        // Docker's default: as much swap as memory.
         host.memory_swap = host.memory.saturating_mul(2);
     }
     let command = command(&effective)?;
@@ -46,7 +46,7 @@ pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContaine
         labels: effective.labels,
         command,
         hostname: create.hostname,
-        // "NAME" alone takes a variable of the image away.
+        // "NAME" without a value unsets the image's variable.
         env: (effective.env.into_iter())
             .filter(|variable| variable.contains('='))
             .collect(),
@@ -92,7 +92,7 @@ pub fn container(name: &str, given: &Value, image: &Value) -> Result<NewContaine
     })
 }
 
-/// Seconds; a negative number is for ever, which a century is.
+/// Returns the stop timeout in seconds. A negative value means forever, represented as a century.
 fn grace(seconds: i64) -> i64 {
     match seconds {
         0.. => seconds,
@@ -100,8 +100,8 @@ fn grace(seconds: i64) -> i64 {
     }
 }
 
-/// Features that there are not, by name.
-fn refuse(create: &Create) -> Result<(), Refusal> {
+/// Rejects unsupported or invalid options by name.
+fn reject_unsupported(create: &Create) -> Result<(), ApiError> {
     let host = &create.host_config;
     for (feature, value) in [
         ("--storage-opt", &host.storage_opt),
@@ -113,36 +113,36 @@ fn refuse(create: &Create) -> Result<(), Refusal> {
         ("--cpu-rt-period", &host.cpu_realtime_period),
         ("--cpu-rt-runtime", &host.cpu_realtime_runtime),
     ] {
-        absent(feature, value)?;
+        reject_if_set(feature, value)?;
     }
     if let Some(other) = (host.device_requests.iter())
         .find(|request| !matches!(request.driver.as_str(), "" | "nvidia" | "cdi"))
     {
-        return Err(Refusal::bad(format!(
-            "could not select device driver {:?}: it is \"nvidia\" or \"cdi\"",
+        return Err(ApiError::bad_request(format!(
+            "could not select device driver {:?}: use \"nvidia\" or \"cdi\"",
             other.driver
         )));
     }
     if !(-1..=100).contains(&host.memory_swappiness.unwrap_or(-1)) {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "Invalid value: {}, valid memory swappiness range is 0-100",
             host.memory_swappiness.unwrap_or_default()
         )));
     }
     if !matches!(host.runtime.as_str(), "" | "builtin" | "runc") {
         let text = format!("unknown or invalid runtime name: {}", host.runtime);
-        return Err(Refusal::bad(text));
+        return Err(ApiError::bad_request(text));
     }
     if !matches!(host.isolation.as_str(), "" | "default") {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "invalid isolation {:?}: linux only supports 'default'",
             host.isolation
         )));
     }
-    joined(create)?;
+    check_shared_network(create)?;
     let unsupported = [
         (
-            !matches!(host.volume_driver.as_str(), "" | "local") && asks_volumes(create),
+            !matches!(host.volume_driver.as_str(), "" | "local") && uses_volumes(create),
             format!("volume driver {:?}", host.volume_driver),
         ),
         (
@@ -151,27 +151,28 @@ fn refuse(create: &Create) -> Result<(), Refusal> {
         ),
         (!host.cgroup_parent.is_empty(), "--cgroup-parent".to_owned()),
         (
-            other_paths(host),
-            "another set of masked or read-only paths".to_owned(),
+            changes_masked_paths(host),
+            "changing the masked or read-only paths".to_owned(),
         ),
     ];
-    match unsupported.into_iter().find(|(asked, _)| *asked) {
-        Some((_, feature)) => Err(Refusal::unsupported(format!(
+    match unsupported.into_iter().find(|(requested, _)| *requested) {
+        Some((_, feature)) => Err(ApiError::unsupported(format!(
             "{feature} is not supported by this engine"
         ))),
         None => Ok(()),
     }
 }
 
-/// Whether volumes are to be made by name, or without one.
-fn asks_volumes(create: &Create) -> bool {
+/// Returns whether the request uses named or anonymous volumes.
+fn uses_volumes(create: &Create) -> bool {
     let binds = create.host_config.binds.iter();
     let mut named = binds.filter(|bind| !bind.starts_with('/'));
     named.next().is_some() || !create.volumes.is_empty()
 }
 
-/// Whether somebody wants to see or change what containers cannot. What `docker inspect` shows, clients send back.
-fn other_paths(host: &HostConfig) -> bool {
+/// Returns whether the request changes the masked or read-only paths. Clients may send back the
+/// defaults from `docker inspect`.
+fn changes_masked_paths(host: &HostConfig) -> bool {
     let others = |given: &Option<Vec<String>>, known: &[&str]| {
         let given = given.as_ref().filter(|_| !host.privileged);
         given.is_some_and(|given| given.iter().map(String::as_str).ne(known.iter().copied()))
@@ -179,8 +180,8 @@ fn other_paths(host: &HostConfig) -> bool {
     others(&host.masked_paths, &MASKED_PATHS) || others(&host.readonly_paths, &READONLY_PATHS)
 }
 
-/// What a container cannot have that is on the network of another one.
-fn joined(create: &Create) -> Result<(), Refusal> {
+/// Rejects options that conflict with joining another container's network namespace.
+fn check_shared_network(create: &Create) -> Result<(), ApiError> {
     let host = &create.host_config;
     if !host.network_mode.starts_with("container:") {
         return Ok(());
@@ -201,13 +202,13 @@ fn joined(create: &Create) -> Result<(), Refusal> {
             "port exposing and the container type network mode",
         ),
     ];
-    match conflicts.iter().find(|(asked, _)| *asked) {
-        Some((_, what)) => Err(Refusal::bad(format!("conflicting options: {what}"))),
+    match conflicts.iter().find(|(requested, _)| *requested) {
+        Some((_, what)) => Err(ApiError::bad_request(format!("conflicting options: {what}"))),
         None => Ok(()),
     }
 }
 
-/// A part of what was given, whatever the case of its key.
+/// Returns a field of the request, ignoring the case of its key; `{}` if it is absent.
 fn part(given: &Value, key: &str) -> Value {
     let fields = given.as_object().into_iter().flatten();
     let mut found = fields.filter(|(name, _)| name.eq_ignore_ascii_case(key));
@@ -216,7 +217,7 @@ fn part(given: &Value, key: &str) -> Value {
         .map_or_else(|| json!({}), |(_, value)| value.clone())
 }
 
-/// The configuration as Docker keeps it: what the client leaves out is the image's.
+/// Merges the request with the image's configuration, which supplies the defaults, as Docker does.
 fn with_image(create: &Create, given: &Value, image: &Value) -> Value {
     let mut merged: Map<String, Value> = (given.as_object().into_iter().flatten())
         .filter(|(key, _)| {
@@ -243,11 +244,11 @@ fn with_image(create: &Create, given: &Value, image: &Value) -> Value {
         ("WorkingDir", &create.working_dir),
         ("StopSignal", &create.stop_signal),
     ] {
-        if given.is_empty() && !asks_nothing(&image[key]) {
+        if given.is_empty() && !is_unset(&image[key]) {
             put(key, image[key].clone());
         }
     }
-    if create.healthcheck.is_none() && !asks_nothing(&image["Healthcheck"]) {
+    if create.healthcheck.is_none() && !is_unset(&image["Healthcheck"]) {
         put("Healthcheck", image["Healthcheck"].clone());
     }
     put("Env", environment(&create.env, &image["Env"]).into());
@@ -269,7 +270,7 @@ fn with_image(create: &Create, given: &Value, image: &Value) -> Value {
     merged.into()
 }
 
-/// The client's variables, then those of the image that it does not name.
+/// Returns the client's variables, followed by the image's variables that they do not override.
 fn environment(given: &[String], image: &Value) -> Vec<String> {
     let name = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
     let named: BTreeSet<String> = given.iter().map(|variable| name(variable)).collect();
@@ -283,13 +284,13 @@ fn environment(given: &[String], image: &Value) -> Vec<String> {
         .collect()
 }
 
-/// Program and arguments.
-fn command(config: &Create) -> Result<Vec<String>, Refusal> {
+/// Returns the entrypoint followed by the arguments.
+fn command(config: &Create) -> Result<Vec<String>, ApiError> {
     let words = [&config.entrypoint, &config.cmd];
     let words = words.into_iter().filter_map(|words| words.0.clone());
     let command: Vec<String> = words.flatten().collect();
     match command.first() {
-        None => Err(Refusal::bad("no command specified")),
+        None => Err(ApiError::bad_request("no command specified")),
         Some(_) => Ok(command),
     }
 }
@@ -297,7 +298,7 @@ fn command(config: &Create) -> Result<Vec<String>, Refusal> {
 fn mounts<'a>(
     host: &HostConfig,
     anonymous: impl Iterator<Item = &'a String>,
-) -> Result<Vec<Mount>, Refusal> {
+) -> Result<Vec<Mount>, ApiError> {
     let mut all: Vec<Mount> = Vec::new();
     for text in &host.binds {
         all.push(bind(text)?);
@@ -309,7 +310,7 @@ fn mounts<'a>(
         all.push(tmpfs(target, options)?);
     }
     for text in anonymous {
-        // "/data", or an old client's whole bind.
+        // A path such as "/data", or a whole bind specification from an old client.
         let target = text.trim_end_matches('/');
         if !all
             .iter()
@@ -325,11 +326,11 @@ fn mounts<'a>(
     Ok(all)
 }
 
-/// "/host:/in:ro", "volume:/in"
-fn bind(text: &str) -> Result<Mount, Refusal> {
-    let wrong = || Refusal::bad(format!("invalid volume specification: '{text}'"));
+/// Parses a bind specification such as "/host:/in:ro" or "volume:/in".
+fn bind(text: &str) -> Result<Mount, ApiError> {
+    let wrong = || ApiError::bad_request(format!("invalid volume specification: '{text}'"));
     let because =
-        |why: String| Refusal::bad(format!("invalid volume specification: '{text}': {why}"));
+        |why: String| ApiError::bad_request(format!("invalid volume specification: '{text}': {why}"));
     let mut parts = text.split(':');
     let source = parts.next().unwrap_or_default();
     let target = parts.next().ok_or_else(wrong)?;
@@ -355,7 +356,7 @@ fn bind(text: &str) -> Result<Mount, Refusal> {
         r#type: kind.into(),
         source: source.to_owned(),
         target: target.to_owned(),
-        // As a directory, if there is nothing.
+        // A missing source is created as a directory.
         create_source: kind == MountType::Bind,
         ..Mount::default()
     };
@@ -363,20 +364,20 @@ fn bind(text: &str) -> Result<Mount, Refusal> {
         match option {
             "ro" => mount.read_only = true,
             "nocopy" => mount.no_copy = true,
-            // There are no labels of SELinux to give.
+            // No effect here; SELinux relabelling is not implemented.
             "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
             "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" => {
                 option.clone_into(&mut mount.bind_propagation);
             }
-            _ => return Err(Refusal::bad(format!("invalid mode: {option}"))),
+            _ => return Err(ApiError::bad_request(format!("invalid mode: {option}"))),
         }
     }
     Ok(mount)
 }
 
-/// "size=64m,mode=1777"
-fn tmpfs(target: &str, options: &str) -> Result<Mount, Refusal> {
-    let wrong = |option: &str| Refusal::bad(format!("invalid tmpfs option {option:?}"));
+/// Parses tmpfs options such as "size=64m,mode=1777".
+fn tmpfs(target: &str, options: &str) -> Result<Mount, ApiError> {
+    let wrong = |option: &str| ApiError::bad_request(format!("invalid tmpfs option {option:?}"));
     let mut mount = Mount {
         r#type: MountType::Tmpfs.into(),
         target: target.to_owned(),
@@ -401,7 +402,7 @@ fn tmpfs(target: &str, options: &str) -> Result<Mount, Refusal> {
                 mount.tmpfs_mode = u32::from_str_radix(mode, 8).map_err(|_| wrong(option))?;
             }
             ("ro", "") => mount.read_only = true,
-            // As every tmpfs of a container is.
+            // These are the defaults for every container tmpfs.
             ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
             _ => return Err(wrong(option)),
         }
@@ -416,12 +417,12 @@ fn resources(host: &HostConfig) -> ResourceRequirements {
             memory_bytes: host.memory,
         }),
         reservations: None,
-        // 0 and -1 are no limit.
+        // 0 and -1 mean no limit.
         pids_limit: host.pids_limit.unwrap_or_default().max(0),
     }
 }
 
-/// The limits that only people's own containers have.
+/// Converts the resource limits that only standalone containers have.
 #[must_use]
 pub fn limits(host: &HostConfig) -> CpuMemoryOptions {
     CpuMemoryOptions {
@@ -434,12 +435,12 @@ pub fn limits(host: &HostConfig) -> CpuMemoryOptions {
         memory_reservation: host.memory_reservation,
         blkio_weight: host.blkio_weight,
         oom_kill_disable: host.oom_kill_disable.unwrap_or_default(),
-        // Left to the kernel, which has no such setting for a cgroup any more.
+        // Ignored: the kernel no longer has a per-cgroup swappiness setting.
         memory_swappiness: None,
     }
 }
 
-/// Devices by name, as in "nvidia.com/gpu=all".
+/// Converts a device request into CDI device names, such as "nvidia.com/gpu=all".
 fn named(request: &DeviceRequest) -> Vec<HostDevice> {
     let ids = match (request.driver.as_str(), request.count) {
         ("cdi", _) => request.device_ids.clone(),
@@ -495,27 +496,27 @@ fn host_options(host: HostConfig) -> HostOptions {
     }
 }
 
-/// When the container is started again.
+/// Converts a restart policy.
 ///
 /// # Errors
-/// There is no such rule, or it has a number of tries that it cannot have.
-pub fn restart_rule(policy: &RestartPolicy) -> Result<RestartRule, Refusal> {
+/// Fails if the policy is unknown or its retry count is invalid.
+pub fn restart_rule(policy: &RestartPolicy) -> Result<RestartRule, ApiError> {
     let when = match policy.name.as_str() {
         "" | "no" => RestartWhen::No,
         "always" => RestartWhen::Always,
         "unless-stopped" => RestartWhen::UnlessStopped,
         "on-failure" => RestartWhen::OnFailure,
         name => {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "invalid restart policy: unknown policy '{name}'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
             )));
         }
     };
     let max_retries = u32::try_from(policy.maximum_retry_count).map_err(|_| {
-        Refusal::bad("invalid restart policy: maximum retry count cannot be negative")
+        ApiError::bad_request("invalid restart policy: maximum retry count cannot be negative")
     })?;
     if when != RestartWhen::OnFailure && max_retries != 0 {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "invalid restart policy: maximum retry count can only be used with 'on-failure'",
         ));
     }
@@ -529,7 +530,7 @@ fn networking(
     host: &HostConfig,
     config: &Create,
     endpoints: BTreeMap<String, Option<Endpoint>>,
-) -> Result<ContainerNetworking, Refusal> {
+) -> Result<ContainerNetworking, ApiError> {
     let named = |name: &str| match name {
         "" | "default" => "bridge".to_owned(),
         name => name.to_owned(),
@@ -544,7 +545,7 @@ fn networking(
         return Ok(ContainerNetworking {
             mode,
             endpoints: Vec::new(),
-            // There is no address of its own to forward them to.
+            // In these modes the container has no address of its own to forward ports to.
             ports: Vec::new(),
         });
     }
@@ -578,13 +579,13 @@ fn networking(
     })
 }
 
-/// A container's place on a network.
+/// Converts a container's endpoint settings for one network.
 ///
 /// # Errors
-/// It asks for what this engine does not have.
-pub fn endpoint(network: &str, given: Endpoint) -> Result<ContainerEndpoint, Refusal> {
+/// Fails if the settings request an unsupported feature.
+pub fn endpoint(network: &str, given: Endpoint) -> Result<ContainerEndpoint, ApiError> {
     let ipam = given.ipam_config.unwrap_or_default();
-    absent("--link-local-ip", &ipam.link_local_ips)?;
+    reject_if_set("--link-local-ip", &ipam.link_local_ips)?;
     Ok(ContainerEndpoint {
         network_id: network.to_owned(),
         aliases: given.aliases,
@@ -597,9 +598,9 @@ pub fn endpoint(network: &str, given: Endpoint) -> Result<ContainerEndpoint, Ref
     })
 }
 
-/// "80/tcp"; TCP if it does not say.
-fn port(text: &str) -> Result<(u32, PortProtocol), Refusal> {
-    let wrong = || Refusal::bad(format!("invalid port specification: {text:?}"));
+/// Parses a port such as "80/tcp". The protocol defaults to TCP.
+fn port(text: &str) -> Result<(u32, PortProtocol), ApiError> {
+    let wrong = || ApiError::bad_request(format!("invalid port specification: {text:?}"));
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => PortProtocol::Tcp,
@@ -611,7 +612,7 @@ fn port(text: &str) -> Result<(u32, PortProtocol), Refusal> {
     Ok((number.into(), protocol))
 }
 
-fn ports(host: &HostConfig, config: &Create) -> Result<Vec<PublishedBinding>, Refusal> {
+fn ports(host: &HostConfig, config: &Create) -> Result<Vec<PublishedBinding>, ApiError> {
     let mut all = Vec::new();
     for (text, bindings) in &host.port_bindings {
         let (target_port, protocol) = port(text)?;
@@ -620,7 +621,7 @@ fn ports(host: &HostConfig, config: &Create) -> Result<Vec<PublishedBinding>, Re
                 "" => 0,
                 text => text
                     .parse::<u16>()
-                    .map_err(|_| Refusal::bad(format!("invalid port specification: {text:?}")))?,
+                    .map_err(|_| ApiError::bad_request(format!("invalid port specification: {text:?}")))?,
             };
             all.push(PublishedBinding {
                 target_port,

@@ -10,20 +10,20 @@ use http::header::{HeaderName, HeaderValue};
 use serde_json::json;
 use swarm_agent::runtime::personal::{ByteStream, PathStat, UnpackOptions};
 
-use crate::answer::{self, Answer, Refusal, Reply, empty};
-use crate::call::Call;
+use crate::response::{self, ApiResponse, ApiError, ApiResult, empty};
+use crate::request::ApiRequest;
 
 /// Streams an archive to the client. An error aborts the connection: many readers accept a tar file that ends early, so a
 /// response that ended normally would pass for a complete backup.
-pub fn archive(bytes: ByteStream) -> Answer {
+pub fn archive(bytes: ByteStream) -> ApiResponse {
     let pieces = bytes.map(|piece| {
         let piece = piece.inspect_err(|error| tracing::warn!(%error, "cannot complete an archive"));
         piece.map_err(Into::into)
     });
-    answer::fallible_stream("application/x-tar", pieces)
+    response::fallible_stream("application/x-tar", pieces)
 }
 
-/// What Go's os.FileMode has for a file's type and permissions.
+/// Converts a Unix file mode to Go's `os.FileMode`.
 fn go_mode(mode: u32) -> u32 {
     let kind = match mode & 0o170_000 {
         0o040_000 => 1 << 31,
@@ -39,7 +39,7 @@ fn go_mode(mode: u32) -> u32 {
     special.fold(kind | (mode & 0o777), |all, (_, bit)| all | bit)
 }
 
-fn with_stat(mut answer: Answer, stat: &PathStat) -> Reply {
+fn with_stat(mut response: ApiResponse, stat: &PathStat) -> ApiResult {
     let modified = stat.modified.duration_since(UNIX_EPOCH).unwrap_or_default();
     let modified = i64::try_from(modified.as_secs()).unwrap_or_default();
     let modified = jiff::Timestamp::from_second(modified).unwrap_or_default();
@@ -51,49 +51,49 @@ fn with_stat(mut answer: Answer, stat: &PathStat) -> Reply {
         "linkTarget": stat.link_target,
     });
     let value = HeaderValue::from_str(&STANDARD.encode(text.to_string()))
-        .map_err(|error| Refusal::internal(error.to_string()))?;
+        .map_err(|error| ApiError::internal(error.to_string()))?;
     let name = HeaderName::from_static("x-docker-container-path-stat");
-    answer.headers_mut().insert(name, value);
-    Ok(answer)
+    response.headers_mut().insert(name, value);
+    Ok(response)
 }
 
-fn path(call: &Call) -> Result<&str, Refusal> {
-    match call.query.get("path") {
-        "" => Err(Refusal::bad("bad parameter: path is required")),
+fn path(req: &ApiRequest) -> Result<&str, ApiError> {
+    match req.query.get("path") {
+        "" => Err(ApiError::bad_request("bad parameter: path is required")),
         path => Ok(path),
     }
 }
 
-/// What is at a path.
-pub async fn stat(call: Call) -> Reply {
-    let own = super::containers(&call.api)?;
-    let stat = own.stat(call.variable("id"), path(&call)?).await?;
+/// Returns the metadata of a path in a container, in a response header.
+pub async fn stat(req: ApiRequest) -> ApiResult {
+    let handle = super::containers(&req.api)?;
+    let stat = handle.stat(req.variable("id"), path(&req)?).await?;
     with_stat(empty(StatusCode::OK), &stat)
 }
 
 /// `docker cp CONTAINER:PATH -`
-pub async fn read(call: Call) -> Reply {
-    let own = super::containers(&call.api)?;
-    let (stat, bytes) = own.read_archive(call.variable("id"), path(&call)?).await?;
+pub async fn read(req: ApiRequest) -> ApiResult {
+    let handle = super::containers(&req.api)?;
+    let (stat, bytes) = handle.read_archive(req.variable("id"), path(&req)?).await?;
     with_stat(archive(bytes), &stat)
 }
 
 /// `docker cp - CONTAINER:PATH`
-pub async fn write(call: Call) -> Reply {
+pub async fn write(req: ApiRequest) -> ApiResult {
     let options = UnpackOptions {
-        keep_kinds: call.query.flag("noOverwriteDirNonDir"),
-        as_user: call.query.flag("copyUIDGID"),
+        keep_kinds: req.query.flag("noOverwriteDirNonDir"),
+        as_user: req.query.flag("copyUIDGID"),
     };
-    let own = super::containers(&call.api)?.clone();
-    let (id, path) = (call.variable("id").to_owned(), path(&call)?.to_owned());
-    own.write_archive(&id, &path, options, call.body()).await?;
+    let handle = super::containers(&req.api)?.clone();
+    let (id, path) = (req.variable("id").to_owned(), path(&req)?.to_owned());
+    handle.write_archive(&id, &path, options, req.body()).await?;
     Ok(empty(StatusCode::OK))
 }
 
 /// `docker export`
-pub async fn export(call: Call) -> Reply {
-    let own = super::containers(&call.api)?;
-    Ok(archive(own.export(call.variable("id")).await?))
+pub async fn export(req: ApiRequest) -> ApiResult {
+    let handle = super::containers(&req.api)?;
+    Ok(archive(handle.export(req.variable("id")).await?))
 }
 
 #[cfg(test)]
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_as_go_has_them() {
+    fn modes_use_gos_bit_layout() {
         assert_eq!(go_mode(0o100_644), 0o644);
         assert_eq!(go_mode(0o040_755), (1 << 31) | 0o755);
         assert_eq!(go_mode(0o041_777), (1 << 31) | (1 << 20) | 0o777);

@@ -13,14 +13,14 @@ use swarm_agent::runtime::people::{
 };
 
 use super::changes;
-use crate::answer::{self, Refusal, Reply, empty, ok};
-use crate::call::Call;
+use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::request::ApiRequest;
 use crate::fields::Fields;
 use crate::swarm::registry_auth;
 use crate::version::ApiVersion;
 
-fn own(call: &Call) -> Result<&Containers, Refusal> {
-    super::containers(&call.api)
+fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
+    super::containers(&req.api)
 }
 
 fn seconds(created: &str) -> i64 {
@@ -28,20 +28,20 @@ fn seconds(created: &str) -> i64 {
 }
 
 /// `docker images`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["dangling", "label", "before", "since", "reference", "until"])?;
-    let own = own(&call)?;
-    let made = async |name: &str| -> Result<Option<i64>, Refusal> {
+    let handle = handle(&req)?;
+    let made = async |name: &str| -> Result<Option<i64>, ApiError> {
         match filters.of(name) {
             [] => Ok(None),
-            [image, ..] => Ok(Some(seconds(&own.images().inspect(image).await?.created))),
+            [image, ..] => Ok(Some(seconds(&handle.images().inspect(image).await?.created))),
         }
     };
     let (before, since) = (made("before").await?, made("since").await?);
     let (dangling, until) = (filters.flag("dangling")?, filters.until()?);
-    let containers = own.list();
-    let mut images = own.images().list().await?;
+    let containers = handle.list();
+    let mut images = handle.images().list().await?;
     // The newest first.
     images.sort_by_key(|image| std::cmp::Reverse(seconds(&image.created)));
     let chosen = images.iter().filter(|image| {
@@ -56,7 +56,7 @@ pub async fn list(call: Call) -> Reply {
             })
     });
     let shown = chosen.map(|image| {
-        // With the names that were asked for only.
+        // Show only the tags that match the reference filter.
         let mut image = image.clone();
         (image.tags).retain(|tag| filters.any("reference", |pattern| matches(pattern, tag)));
         let users = containers.iter();
@@ -68,7 +68,7 @@ pub async fn list(call: Call) -> Reply {
     ok(&shown.collect())
 }
 
-/// A line of `docker images`, with the number of containers that are of the image.
+/// Builds a `docker images` item. `users` is the number of containers that use the image.
 #[must_use]
 pub fn line(image: &Image, users: usize) -> Value {
     let labels = image.labels();
@@ -85,7 +85,7 @@ pub fn line(image: &Image, users: usize) -> Value {
     })
 }
 
-/// "ngin*", "nginx", "nginx:1.*": `*` is anything but a slash.
+/// Matches a tag against a glob such as "ngin*" or "nginx:1.*". `*` does not match a slash.
 fn matches(pattern: &str, tag: &str) -> bool {
     fn like(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern.split_first(), text.split_first()) {
@@ -97,19 +97,19 @@ fn matches(pattern: &str, tag: &str) -> bool {
             _ => false,
         }
     }
-    // What follows the name of an image is its tag; a colon before a slash is a port.
+    // The tag follows the last colon; a colon before a slash introduces a port.
     let name = tag.rsplit_once(':').map_or(tag, |(name, _)| name);
-    // Each star doubles what may have to be tried.
+    // Limit backtracking, which grows exponentially with the number of stars.
     pattern.matches('*').count() <= 8
         && (like(pattern.as_bytes(), tag.as_bytes()) || like(pattern.as_bytes(), name.as_bytes()))
 }
 
 /// `docker image inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let image = own(&call)?.images().inspect(call.variable("name")).await?;
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let image = handle(&req)?.images().inspect(req.variable("name")).await?;
     let volumes = image.config["Volumes"].clone();
     let mut config = image.config;
-    if call.version < ApiVersion(1, 50) {
+    if req.version < ApiVersion(1, 50) {
         config = with_defaults(config);
     }
     let shown = Fields::new()
@@ -130,16 +130,16 @@ pub async fn inspect(call: Call) -> Reply {
         .put("RootFS", json!({"Type": "layers", "Layers": image.layers}))
         .put("Metadata", json!({"LastTagTime": "0001-01-01T00:00:00Z"}));
     let mut shown = Value::from(shown);
-    // Gone since 1.45, but docker-compose 1 reads it whatever the version, when it makes a container anew.
+    // Removed in API 1.45, but docker-compose 1 reads it in any version to recreate a container.
     shown["Container"] = "".into();
     shown["ContainerConfig"] = with_defaults(json!({"Volumes": volumes}));
-    if call.version < ApiVersion(1, 44) {
+    if req.version < ApiVersion(1, 44) {
         shown["VirtualSize"] = shown["Size"].clone();
     }
     ok(&shown)
 }
 
-/// With all that older clients expect in every image's configuration.
+/// Adds the fields that older clients expect in every image configuration.
 fn with_defaults(config: Value) -> Value {
     let mut all = json!({
         "Hostname": "",
@@ -167,8 +167,8 @@ fn with_defaults(config: Value) -> Value {
 }
 
 /// `docker history`
-pub async fn history(call: Call) -> Reply {
-    let steps = own(&call)?.images().history(call.variable("name")).await?;
+pub async fn history(req: ApiRequest) -> ApiResult {
+    let steps = handle(&req)?.images().history(req.variable("name")).await?;
     let shown = steps.into_iter().map(|step| {
         json!({
             "Comment": step.comment,
@@ -183,26 +183,27 @@ pub async fn history(call: Call) -> Reply {
 }
 
 /// `docker tag`
-pub async fn tag(call: Call) -> Reply {
-    let name = match (call.query.get("repo"), call.query.get("tag")) {
+pub async fn tag(req: ApiRequest) -> ApiResult {
+    let name = match (req.query.get("repo"), req.query.get("tag")) {
         (repo, "") => repo.to_owned(),
         (repo, tag) => format!("{repo}:{tag}"),
     };
-    let own = own(&call)?;
-    own.images().tag(call.variable("name"), &name).await?;
-    told(own, "tag", call.variable("name"), &name).await;
+    let handle = handle(&req)?;
+    handle.images().tag(req.variable("name"), &name).await?;
+    emit_event(handle, "tag", req.variable("name"), &name).await;
     Ok(empty(StatusCode::CREATED))
 }
 
-async fn told(own: &Containers, action: &str, image: &str, name: &str) {
-    let found = own.images().inspect(image).await;
+async fn emit_event(handle: &Containers, action: &str, image: &str, name: &str) {
+    let found = handle.images().inspect(image).await;
     let id = found.map_or_else(|_| image.to_owned(), |image| image.id);
     let attributes = BTreeMap::from([("name".to_owned(), familiar(name).to_owned())]);
-    own.tell(EventKind::Image, action, &id, attributes);
+    handle.tell(EventKind::Image, action, &id, attributes);
 }
 
-/// Tells of it, and shows it. `image` is the ID of what had the names, if that is known.
-fn removed(own: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value> {
+/// Emits events for removed tags and images, and returns them as JSON. `image` is the ID of the
+/// image that had the tags, or empty if unknown.
+fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value> {
     let shown = removed.into_iter().map(|removed| {
         let (action, what) = match &removed {
             Removed::Untagged(name) => ("untag", name),
@@ -210,7 +211,7 @@ fn removed(own: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value> {
         };
         let attributes = BTreeMap::from([("name".to_owned(), what.clone())]);
         let id = if image.is_empty() { what } else { image };
-        own.tell(EventKind::Image, action, id, attributes);
+        handle.tell(EventKind::Image, action, id, attributes);
         match removed {
             Removed::Untagged(name) => json!({"Untagged": name}),
             Removed::Deleted(id) => json!({"Deleted": id}),
@@ -220,18 +221,18 @@ fn removed(own: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value> {
 }
 
 /// `docker rmi`
-pub async fn remove(call: Call) -> Reply {
-    let own = own(&call)?;
-    let force = call.query.flag("force");
-    let image = own.images().inspect(call.variable("name")).await;
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let handle = handle(&req)?;
+    let force = req.query.flag("force");
+    let image = handle.images().inspect(req.variable("name")).await;
     let image = image.map_or_else(|_| String::new(), |image| image.id);
-    let gone = own.images().remove(call.variable("name"), force).await?;
-    ok(&removed(own, &image, gone).into())
+    let gone = handle.images().remove(req.variable("name"), force).await?;
+    ok(&removed(handle, &image, gone).into())
 }
 
 /// `docker image prune`
-pub async fn prune(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["dangling", "label", "label!", "until"])?;
     let options = PruneOptions {
         all: filters.flag("dangling")? == Some(false),
@@ -239,14 +240,14 @@ pub async fn prune(call: Call) -> Reply {
         labels: filters.owned("label"),
         without_labels: filters.owned("label!"),
     };
-    let own = own(&call)?;
-    let (gone, freed) = own.images().prune(&options).await?;
-    let gone = removed(own, "", gone);
+    let handle = handle(&req)?;
+    let (gone, freed) = handle.images().prune(&options).await?;
+    let gone = removed(handle, "", gone);
     let gone = (!gone.is_empty()).then_some(gone);
     ok(&json!({"ImagesDeleted": gone, "SpaceReclaimed": freed}))
 }
 
-/// A line of progress, as clients draw it.
+/// Converts a progress message to Docker's JSON.
 fn step(progress: &Progress) -> Value {
     match progress {
         Progress::Text(text) => json!({"stream": text}),
@@ -265,9 +266,9 @@ fn lines(progress: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send 
     progress.map(|next| {
         let shown = match next {
             Ok(progress) => step(&progress),
-            // The status of the answer was sent long ago: clients look for this.
+            // The HTTP status is already sent, so clients look for errors in the stream.
             Err(error) => {
-                let text = swarm_text::escape(&Refusal::from(error).message).into_owned();
+                let text = swarm_text::escape(&ApiError::from(error).message).into_owned();
                 json!({"errorDetail": {"message": text}, "error": text})
             }
         };
@@ -276,30 +277,30 @@ fn lines(progress: ProgressStream) -> impl futures::Stream<Item = Bytes> + Send 
 }
 
 /// `docker pull`, and `docker import`
-pub async fn create(call: Call) -> Reply {
-    match call.query.get("fromImage") {
-        "" => import(call).await,
-        _ => pull(call).await,
+pub async fn create(req: ApiRequest) -> ApiResult {
+    match req.query.get("fromImage") {
+        "" => import(req).await,
+        _ => pull(req).await,
     }
 }
 
-/// An image with the files of an archive.
-async fn import(call: Call) -> Reply {
-    if call.query.get("fromSrc") != "-" {
-        return Err(Refusal::unsupported(
-            "importing from a URL is not supported by this engine: give the archive itself",
+/// Imports an image from a filesystem archive.
+async fn import(req: ApiRequest) -> ApiResult {
+    if req.query.get("fromSrc") != "-" {
+        return Err(ApiError::unsupported(
+            "importing from a URL is not supported by this engine: send the archive instead",
         ));
     }
-    let name = match (call.query.get("repo"), call.query.get("tag")) {
+    let name = match (req.query.get("repo"), req.query.get("tag")) {
         (repo, "") => repo.to_owned(),
         (repo, tag) => format!("{repo}:{tag}"),
     };
-    let comment = match call.query.get("message") {
+    let comment = match req.query.get("message") {
         "" => "Imported from -",
         message => message,
     };
     let now = jiff::Timestamp::now().to_string();
-    let architecture = match call.query.get("platform").split('/').nth(1) {
+    let architecture = match req.query.get("platform").split('/').nth(1) {
         Some(architecture) => architecture,
         None if cfg!(target_arch = "aarch64") => "arm64",
         None => "amd64",
@@ -309,84 +310,84 @@ async fn import(call: Call) -> Reply {
         "os": "linux",
         "created": now,
         "comment": comment,
-        "config": changes::config(call.query.all("changes"))?,
+        "config": changes::config(req.query.all("changes"))?,
         "history": [{"created": now, "comment": comment}],
     });
-    let own = own(&call)?.clone();
-    let id = own.images().import(call.body(), config, &name).await?;
-    told(&own, "import", &id, &name).await;
+    let handle = handle(&req)?.clone();
+    let id = handle.images().import(req.body(), config, &name).await?;
+    emit_event(&handle, "import", &id, &name).await;
     let line = Bytes::from(format!("{}\r\n", json!({"status": id})));
     let all = futures::stream::iter([line]);
-    Ok(answer::stream("application/json", all))
+    Ok(response::stream("application/json", all))
 }
 
-async fn pull(call: Call) -> Reply {
-    let (image, tag) = (call.query.get("fromImage"), call.query.get("tag"));
+async fn pull(req: ApiRequest) -> ApiResult {
+    let (image, tag) = (req.query.get("fromImage"), req.query.get("tag"));
     let name = match tag {
         "" => image.to_owned(),
         digest if digest.contains(':') => format!("{image}@{digest}"),
         tag => format!("{image}:{tag}"),
     };
-    let auth = registry_auth(&call.headers)?;
-    let own = own(&call)?.clone();
-    let platform = call.query.get("platform");
-    // In Docker's words, which programs look for.
+    let auth = registry_auth(&req.headers)?;
+    let handle = handle(&req)?.clone();
+    let platform = req.query.get("platform");
+    // Use Docker's message, which tools match on.
     let unknown = |error: RuntimeError| match error {
-        RuntimeError::NoSuchImage { .. } => Refusal::missing(format!(
+        RuntimeError::NoSuchImage { .. } => ApiError::not_found(format!(
             "manifest for {name} not found: manifest unknown: manifest unknown"
         )),
         _ => error.into(),
     };
-    let mut steps = own
+    let mut steps = handle
         .images()
         .fetch(&name, platform, auth)
         .await
         .map_err(unknown)?;
-    // A refusal that comes first is one of the whole request.
+    // An error before any progress fails the whole request.
     let first = steps.next().await.transpose().map_err(unknown)?;
     let first = futures::stream::iter(first.map(Ok));
     let end = async move {
-        told(&own, "pull", &name, &name).await;
+        emit_event(&handle, "pull", &name, &name).await;
         Bytes::new()
     };
     let end = futures::stream::once(end).filter(|_| std::future::ready(false));
     let all = lines(Box::pin(first.chain(steps))).chain(end);
-    Ok(answer::stream("application/json", all))
+    Ok(response::stream("application/json", all))
 }
 
 /// `docker load`
-pub async fn load(call: Call) -> Reply {
-    let own = own(&call)?.clone();
-    let steps = own.images().load(call.body()).await?;
-    Ok(answer::stream("application/json", lines(steps)))
+pub async fn load(req: ApiRequest) -> ApiResult {
+    let handle = handle(&req)?.clone();
+    let steps = handle.images().load(req.body()).await?;
+    Ok(response::stream("application/json", lines(steps)))
 }
 
 /// `docker save`
-pub async fn save(call: Call) -> Reply {
-    let names: Vec<String> = match call.variable("name") {
-        "" => call.query.all("names").map(str::to_owned).collect(),
+pub async fn save(req: ApiRequest) -> ApiResult {
+    let names: Vec<String> = match req.variable("name") {
+        "" => req.query.all("names").map(str::to_owned).collect(),
         name => vec![name.to_owned()],
     };
-    let archive = own(&call)?.images().save(&names).await?;
+    let archive = handle(&req)?.images().save(&names).await?;
     Ok(super::files::archive(archive))
 }
 
-/// `docker search`, which nobody but Docker Hub answers.
-pub async fn search(_: Call) -> Reply {
-    Err(Refusal::unsupported(
+/// `docker search`, which is unsupported; only Docker Hub implements it.
+pub async fn search(_: ApiRequest) -> ApiResult {
+    Err(ApiError::unsupported(
         "searching registries is not supported by this engine",
     ))
 }
 
 /// `docker push`
-pub async fn push(call: Call) -> Reply {
-    let own = own(&call)?;
-    let repository = call.variable("name");
-    let auth = registry_auth(&call.headers)?;
-    let tags: Vec<String> = match call.query.get("tag") {
-        // All that there are.
+pub async fn push(req: ApiRequest) -> ApiResult {
+    let handle = handle(&req)?;
+    let repository = req.variable("name");
+    let auth = registry_auth(&req.headers)?;
+    let tags: Vec<String> = match req.query.get("tag") {
+        // No tag means all tags of the repository.
         "" => {
-            let all = own.images().list().await?.into_iter();
+            let all = handle.images().list().await?.into_iter();
             let tags = all.flat_map(|image| image.tags);
             let of_it = |tag: &String| {
                 tag.rsplit_once(':')
@@ -397,29 +398,29 @@ pub async fn push(call: Call) -> Reply {
         tag => vec![format!("{repository}:{tag}")],
     };
     if tags.is_empty() {
-        return Err(Refusal::missing(format!(
+        return Err(ApiError::not_found(format!(
             "An image does not exist locally with the tag: {repository}"
         )));
     }
     let missing = |_| {
-        Refusal::missing(format!(
+        ApiError::not_found(format!(
             "An image does not exist locally with the tag: {repository}"
         ))
     };
-    own.images().inspect(&tags[0]).await.map_err(missing)?;
-    let own = own.clone();
-    // One after the other: each is packed on this node's disk first.
+    handle.images().inspect(&tags[0]).await.map_err(missing)?;
+    let handle = handle.clone();
+    // Push sequentially, because each image is first packed on the local disk.
     let all = futures::stream::iter(tags).then(move |tag| {
-        let (own, auth) = (own.clone(), auth.clone());
+        let (handle, auth) = (handle.clone(), auth.clone());
         async move {
-            let pushed = own.images().push(&tag, auth).await;
+            let pushed = handle.images().push(&tag, auth).await;
             pushed.unwrap_or_else(|error| -> ProgressStream {
                 Box::pin(futures::stream::iter([Err(error)]))
             })
         }
     });
     let all = all.flatten();
-    Ok(answer::stream("application/json", lines(Box::pin(all))))
+    Ok(response::stream("application/json", lines(Box::pin(all))))
 }
 
 #[cfg(test)]
@@ -441,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_what_clients_draw() {
+    fn progress_uses_dockers_format() {
         let progress = Progress::Status {
             id: "abc".to_owned(),
             status: "Downloading".to_owned(),

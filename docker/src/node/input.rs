@@ -1,6 +1,6 @@
-//! What clients send of containers, in Docker's form.
+//! Request bodies of Docker's container, exec and volume endpoints.
 //!
-//! Fields that are only a [`Value`] are of features that this engine does not have: they are refused unless they are empty.
+//! Fields of type [`Value`] belong to unsupported features, and are rejected unless empty.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::swarm::input::{Driver, Healthcheck, Mount};
 
-/// A command: a list of words, or one word alone.
+/// A list of strings, which clients may also send as a single string.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Words(pub Option<Vec<String>>);
 
@@ -42,7 +42,7 @@ macro_rules! inputs {
 }
 
 inputs! {
-    /// The body of a create: what the program is, and beside it what of the host it gets.
+    /// The body of a container create request.
     Create {
         hostname: String,
         domainname: String,
@@ -66,7 +66,7 @@ inputs! {
         host_config: HostConfig,
         networking_config: NetworkingConfig,
     }
-    /// What of the host a container gets.
+    /// A container's host-dependent settings.
     HostConfig {
         binds: Vec<String>,
         log_config: LogConfig,
@@ -131,44 +131,44 @@ inputs! {
         readonly_paths: Option<Vec<String>>,
         init: Option<bool>,
     }
-    /// Devices by name.
+    /// A request for devices, as from `--gpus`.
     DeviceRequest {
         driver: String,
         count: i32,
         device_ids: Vec<String>,
     }
-    /// How output is kept.
+    /// The log driver and its options.
     LogConfig {
         r#type: String,
         config: BTreeMap<String, String>,
     }
-    /// A port of the host.
+    /// The host address and port of a published port.
     PortBinding {
         host_ip: String,
         host_port: String,
     }
-    /// When a container is started again.
+    /// A container's restart policy.
     RestartPolicy {
         name: String,
         maximum_retry_count: i64,
     }
-    /// A device of the host.
+    /// A host device to add to a container.
     Device {
         path_on_host: String,
         path_in_container: String,
         cgroup_permissions: String,
     }
-    /// A limit of the kernel.
+    /// A process resource limit.
     Ulimit {
         name: String,
         soft: i64,
         hard: i64,
     }
-    /// Networks by name.
+    /// Endpoint settings by network name.
     NetworkingConfig {
         endpoints_config: BTreeMap<String, Option<Endpoint>>,
     }
-    /// A container's place on a network.
+    /// A container's settings on one network.
     Endpoint {
         ipam_config: Option<IpamConfig>,
         links: Vec<String>,
@@ -176,7 +176,7 @@ inputs! {
         mac_address: String,
         driver_opts: BTreeMap<String, String>,
     }
-    /// An address that is wanted.
+    /// Static addresses requested for an endpoint.
     IpamConfig {
         ipv4_address: String,
         ipv6_address: String,
@@ -188,7 +188,7 @@ inputs! {
         endpoint_config: Option<Endpoint>,
         force: bool,
     }
-    /// A process to run in a container.
+    /// The body of an exec create request.
     Exec {
         user: String,
         privileged: bool,
@@ -203,13 +203,13 @@ inputs! {
         working_dir: String,
         cmd: Words,
     }
-    /// How it is started.
+    /// The body of an exec start request.
     ExecStart {
         detach: bool,
         tty: bool,
         console_size: Option<Vec<u16>>,
     }
-    /// A volume.
+    /// The body of a volume create request.
     Volume {
         name: String,
         driver: String,
@@ -220,7 +220,7 @@ inputs! {
 }
 
 impl LogConfig {
-    /// As in a service's spec.
+    /// Converts to the log driver type of a service spec.
     #[must_use]
     pub fn driver(self) -> Driver {
         Driver {

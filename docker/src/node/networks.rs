@@ -1,4 +1,4 @@
-//! `docker network`, as far as it is about this node's own networks and containers.
+//! `docker network` for this node's local networks and containers.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,12 @@ use swarm_proto::v1::{BridgeNetwork, IpamPool};
 use super::create::endpoint;
 use super::input::Connect;
 use super::show::{addresses, endpoint_id, mac_address};
-use crate::answer::{Refusal, Reply, empty};
-use crate::call::{Call, read};
+use crate::response::{ApiError, ApiResult, empty};
+use crate::request::{ApiRequest, read};
 use crate::fields::{Fields, time};
 
-/// Those of the containers that are on a network, which has these names and IDs, with their addresses there.
+/// Returns the containers attached to a network, with their addresses. `network` lists the
+/// network's names and IDs.
 #[must_use]
 pub fn members(containers: &[ContainerView], network: &[&str]) -> Map<String, Value> {
     let shown = containers.iter().filter_map(|container| {
@@ -36,9 +37,9 @@ pub fn members(containers: &[ContainerView], network: &[&str]) -> Map<String, Va
     shown.collect()
 }
 
-/// A network of this node.
+/// Converts a local network to Docker's JSON.
 #[must_use]
-pub fn shown(view: &NetworkView) -> Value {
+pub fn to_json(view: &NetworkView) -> Value {
     let network = &view.network;
     let driver = match view.driver {
         NetworkDriver::Bridge => "bridge",
@@ -60,7 +61,7 @@ pub fn shown(view: &NetworkView) -> Value {
         NetworkDriver::Bridge => pools.into(),
         _ => Value::Null,
     };
-    let kept: Value = serde_json::from_str(&network.docker_config).unwrap_or_default();
+    let stored: Value = serde_json::from_str(&network.docker_config).unwrap_or_default();
     let containers = members(
         &view.containers,
         &[&network.id, &network.name, &view.docker_id],
@@ -73,7 +74,7 @@ pub fn shown(view: &NetworkView) -> Value {
         "Driver": driver,
         "EnableIPv4": true,
         "EnableIPv6": false,
-        "IPAM": {"Driver": "default", "Options": kept["IPAM"]["Options"], "Config": config},
+        "IPAM": {"Driver": "default", "Options": stored["IPAM"]["Options"], "Config": config},
         "Internal": network.internal,
         "Attachable": false,
         "Ingress": false,
@@ -85,19 +86,19 @@ pub fn shown(view: &NetworkView) -> Value {
     })
 }
 
-/// A bridge that a client asks for.
+/// Builds a bridge network from the fields of a create request.
 ///
 /// # Errors
-/// It has more than one subnet.
+/// Fails if there is more than one subnet.
 pub fn bridge(
     name: String,
     pools: Vec<IpamPool>,
     internal: bool,
     options: BTreeMap<String, String>,
     labels: BTreeMap<String, String>,
-) -> Result<BridgeNetwork, Refusal> {
+) -> Result<BridgeNetwork, ApiError> {
     if pools.len() > 1 {
-        return Err(Refusal::unsupported(
+        return Err(ApiError::unsupported(
             "a bridge with more than one subnet is not supported by this engine",
         ));
     }
@@ -112,36 +113,36 @@ pub fn bridge(
 }
 
 /// `docker network connect`
-pub async fn connect(mut call: Call) -> Reply {
-    let given: Connect = read(call.value().await?)?;
-    let network = call.variable("id");
+pub async fn connect(mut req: ApiRequest) -> ApiResult {
+    let given: Connect = read(req.value().await?)?;
+    let network = req.variable("id");
     if network == "host" {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "container cannot be disconnected from host network or connected to host network",
         ));
     }
     let mut endpoint = endpoint(network, given.endpoint_config.unwrap_or_default())?;
-    let own = super::containers(&call.api)?;
+    let handle = super::containers(&req.api)?;
     if endpoint.wanted_mac.is_empty()
-        && let Ok(view) = own.find(&given.container)
+        && let Ok(view) = handle.find(&given.container)
     {
-        // The address of the container itself is for the network that it was made for.
-        let kept: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
+        // The container-wide MAC address applies only to the network that it was created on.
+        let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
         let networking = view.container.networking.as_ref();
-        let mac = kept["Config"]["MacAddress"].as_str();
+        let mac = stored["Config"]["MacAddress"].as_str();
         if let (Some(mac), true) = (mac, networking.is_some_and(|one| one.mode == network)) {
             mac.clone_into(&mut endpoint.wanted_mac);
         }
     }
-    own.connect(&given.container, endpoint).await?;
+    handle.connect(&given.container, endpoint).await?;
     Ok(empty(StatusCode::OK))
 }
 
 /// `docker network disconnect`
-pub async fn disconnect(mut call: Call) -> Reply {
-    let given: Connect = read(call.value().await?)?;
-    let own = super::containers(&call.api)?;
-    own.disconnect(&given.container, call.variable("id"), given.force)
+pub async fn disconnect(mut req: ApiRequest) -> ApiResult {
+    let given: Connect = read(req.value().await?)?;
+    let handle = super::containers(&req.api)?;
+    handle.disconnect(&given.container, req.variable("id"), given.force)
         .await?;
     Ok(empty(StatusCode::OK))
 }

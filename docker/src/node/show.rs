@@ -1,4 +1,4 @@
-//! Containers in Docker's JSON. Reads the clock to say how long ago something was.
+//! Converts containers to Docker's JSON. Reads the clock for relative times.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,17 +17,17 @@ use super::status;
 use crate::fields::{Fields, nanos, time};
 use crate::swarm::write;
 
-/// Networks by the IDs that containers have them under.
+/// Networks by the ID that container endpoints use.
 pub type NetworkNames = BTreeMap<String, NetworkName>;
 
-/// How clients know a network.
+/// A network's name, ID and gateway as shown to clients.
 #[derive(Clone, Debug)]
 pub struct NetworkName {
-    /// "my-net"
+    /// The name, such as "my-net".
     pub name: String,
-    /// As lists of networks show it.
+    /// The ID shown in network lists.
     pub id: String,
-    /// Where containers on it reach the rest of the world; empty for a network of the cluster.
+    /// The gateway address; empty for a swarm-scoped network.
     pub gateway: String,
 }
 
@@ -50,7 +50,7 @@ fn binding(port: &PublishedBinding) -> String {
     format!("{}/{}", port.target_port, port.protocol().word())
 }
 
-/// The port of the host, as it is bound; as it was asked for while the container does not run.
+/// Returns the bound host port, or the requested one while the container is not running.
 fn host_port(port: &PublishedBinding) -> u32 {
     match port.bound_port {
         0 => port.host_port,
@@ -63,7 +63,7 @@ fn ports(view: &ContainerView) -> &[PublishedBinding] {
     networking.map_or(&[], |networking| &networking.ports)
 }
 
-/// "host", "container:ID", or the name of its first network.
+/// Returns "host", "container:ID", or the name of the container's first network.
 fn network_mode(view: &ContainerView, names: &NetworkNames) -> String {
     let mode = view.container.networking.clone().unwrap_or_default().mode;
     let known = names.get(&mode).map(|known| known.name.clone());
@@ -78,7 +78,7 @@ fn networks(view: &ContainerView, names: &NetworkNames) -> Map<String, Value> {
             let gateway = gateway.map_or("", |known| &known.gateway);
             let mut shown = endpoint_settings(view, endpoint, gateway);
             let Some(known) = names.get(&endpoint.network_id) else {
-                // No manager answers: as it was called when the container joined it.
+                // No manager is reachable: use the name recorded when the container joined.
                 let name = Some(&endpoint.network_name).filter(|name| !name.is_empty());
                 return (name.unwrap_or(&endpoint.network_id).clone(), shown);
             };
@@ -93,13 +93,13 @@ fn networks(view: &ContainerView, names: &NetworkNames) -> Map<String, Value> {
     all
 }
 
-/// Another one for each network that a container is on.
+/// Derives an ID that is unique to a container and network.
 #[must_use]
 pub fn endpoint_id(view: &ContainerView, network_id: &str) -> String {
     docker_id(&format!("{} on {network_id}", view.docker_id))
 }
 
-/// Its Ethernet address on a network: the one that it asked for, or the one that is made of its IP address.
+/// Returns the requested MAC address, or else the one derived from the IP address.
 #[must_use]
 pub fn mac_address(endpoint: &ContainerEndpoint) -> String {
     let address = endpoint.address.split('/').next().unwrap_or_default();
@@ -110,7 +110,7 @@ pub fn mac_address(endpoint: &ContainerEndpoint) -> String {
     }
 }
 
-/// Its IPv4 and its IPv6 address, with prefix lengths; empty if it has none.
+/// Returns the IPv4 and IPv6 addresses with prefix lengths; empty strings if absent.
 pub fn addresses(endpoint: &ContainerEndpoint) -> [&str; 2] {
     match endpoint.address.contains(':') {
         true => ["", &endpoint.address],
@@ -159,7 +159,7 @@ fn endpoint_settings(view: &ContainerView, endpoint: &ContainerEndpoint, gateway
     })
 }
 
-/// What follows the path in the container in "-v data:/data:ro"; "z" for a volume if there is nothing.
+/// Returns a bind's mode, such as "ro" in "-v data:/data:ro". Volumes default to "z".
 fn mode(given: &Value, mount: &Mount) -> String {
     let binds = given["Binds"].as_array().into_iter().flatten();
     let mut binds = binds.filter_map(|bind| {
@@ -174,9 +174,9 @@ fn mode(given: &Value, mount: &Mount) -> String {
 }
 
 fn mounts(view: &ContainerView, spec: &ContainerSpec, data_dir: &Path) -> Value {
-    let kept: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
-    let given = &kept["HostConfig"];
-    // Docker tells of those elsewhere only.
+    let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
+    let given = &stored["HostConfig"];
+    // Docker shows `--tmpfs` mounts only in `HostConfig`.
     let by_tmpfs = |mount: &&Mount| {
         !given["Tmpfs"]
             .get(&mount.target)
@@ -213,7 +213,7 @@ fn mounts(view: &ContainerView, spec: &ContainerSpec, data_dir: &Path) -> Value 
     shown.collect()
 }
 
-/// A line of `docker ps`.
+/// Builds a `docker ps` item.
 #[must_use]
 pub fn line(
     view: &ContainerView,
@@ -308,9 +308,10 @@ fn state(view: &ContainerView) -> Value {
         .into()
 }
 
-/// The configuration as the client has given it. That of a task's container is made from its service's.
+/// Returns `Config` and `HostConfig` as the client sent them. For a task's container, `Config` is
+/// derived from the service's spec.
 fn config(view: &ContainerView, spec: &ContainerSpec) -> (Value, Value) {
-    let kept: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
+    let stored: Value = serde_json::from_str(&view.container.docker_config).unwrap_or_default();
     let host = view.container.host.clone().unwrap_or_default();
     let hostname = match spec.hostname.as_str() {
         "" => view.docker_id.get(..12).unwrap_or_default(),
@@ -335,7 +336,7 @@ fn config(view: &ContainerView, spec: &ContainerSpec) -> (Value, Value) {
         "OnBuild": null,
         "Labels": spec.labels,
     });
-    let mut config = over(config, &kept["Config"]);
+    let mut config = merge(config, &stored["Config"]);
     if config["Hostname"] == "" {
         config["Hostname"] = hostname.into();
     }
@@ -345,11 +346,11 @@ fn config(view: &ContainerView, spec: &ContainerSpec) -> (Value, Value) {
     if let (Some(grace), None) = (&spec.stop_grace_period, config.get("StopTimeout")) {
         config["StopTimeout"] = (nanos(grace) / 1_000_000_000).into();
     }
-    (config, kept["HostConfig"].clone())
+    (config, stored["HostConfig"].clone())
 }
 
-/// `known` with the values of `given`, whose keys may be of any case. What is given as null stays as it is known.
-fn over(mut known: Value, given: &Value) -> Value {
+/// Merges `given` into `known`, ignoring the case of keys. Nulls do not override existing fields.
+fn merge(mut known: Value, given: &Value) -> Value {
     let Some(fields) = known.as_object_mut() else {
         return known;
     };
@@ -363,7 +364,7 @@ fn over(mut known: Value, given: &Value) -> Value {
     known
 }
 
-/// What clients find in every container's `HostConfig`, with what was asked for.
+/// Builds `HostConfig` from the defaults that clients expect and the values that were requested.
 fn host_config(view: &ContainerView, names: &NetworkNames, given: &Value) -> Value {
     let container = &view.container;
     let mode = network_mode(view, names);
@@ -404,7 +405,7 @@ fn host_config(view: &ContainerView, names: &NetworkNames, given: &Value) -> Val
         "Devices": [],
         "Ulimits": null,
     });
-    // What may have changed since counts as it is now.
+    // Current values override the request, since these can change after creation.
     let now = json!({
         "NetworkMode": mode,
         "RestartPolicy": {"Name": restart, "MaximumRetryCount": rule.max_retries},
@@ -423,7 +424,7 @@ fn host_config(view: &ContainerView, names: &NetworkNames, given: &Value) -> Val
         "MemorySwap": more.memory_swap,
         "BlkioWeight": more.blkio_weight,
     });
-    let mut shown = over(over(known, given), &now);
+    let mut shown = merge(merge(known, given), &now);
     shown["PidsLimit"] = (resources.pids_limit != 0)
         .then_some(resources.pids_limit)
         .into();

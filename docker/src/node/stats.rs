@@ -1,4 +1,4 @@
-//! `docker stats`: what containers use.
+//! `docker stats`: containers' resource usage.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -8,10 +8,10 @@ use serde_json::{Map, Value, json};
 use swarm_agent::containers::{ContainerView, Containers};
 use swarm_agent::runtime::personal::{ContainerStats, CpuStats};
 
-use crate::answer::{self, Reply, ok};
-use crate::call::Call;
+use crate::response::{self, ApiResult, ok};
+use crate::request::ApiRequest;
 
-/// Between two readings.
+/// Interval between samples.
 const INTERVAL: Duration = Duration::from_secs(1);
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
@@ -44,8 +44,8 @@ fn read_at(stats: &ContainerStats) -> String {
         .to_string()
 }
 
-/// One reading, beside the one before it: clients divide the differences.
-fn shown(
+/// Converts a sample and its predecessor to Docker's JSON. Clients compute rates from the two.
+fn to_json(
     view: &ContainerView,
     stats: Option<&ContainerStats>,
     before: Option<&ContainerStats>,
@@ -105,15 +105,15 @@ fn shown(
     all
 }
 
-/// One reading, or one each second until the container is gone.
-pub async fn stats(call: Call) -> Reply {
-    let own = super::containers(&call.api)?.clone();
-    let view = own.find(call.variable("id"))?;
-    // A client that says nothing wants a stream.
-    let stream = call.query.get("stream").is_empty() || call.query.flag("stream");
-    let first = own.stats(&view.docker_id).await?;
+/// Returns one sample, or streams one per second until the container is removed.
+pub async fn stats(req: ApiRequest) -> ApiResult {
+    let handle = super::containers(&req.api)?.clone();
+    let view = handle.find(req.variable("id"))?;
+    // Streaming is the default.
+    let stream = req.query.get("stream").is_empty() || req.query.flag("stream");
+    let first = handle.stats(&view.docker_id).await?;
     if !stream {
-        let before = match call.query.flag("one-shot") {
+        let before = match req.query.flag("one-shot") {
             true => None,
             false => {
                 tokio::time::sleep(INTERVAL).await;
@@ -121,26 +121,26 @@ pub async fn stats(call: Call) -> Reply {
             }
         };
         let now = match before {
-            Some(_) => own.stats(&view.docker_id).await?,
+            Some(_) => handle.stats(&view.docker_id).await?,
             None => first,
         };
-        return ok(&shown(&view, now.as_ref(), before.as_ref()));
+        return ok(&to_json(&view, now.as_ref(), before.as_ref()));
     }
     let readings = futures::stream::unfold(None, move |before: Option<Option<ContainerStats>>| {
-        next(own.clone(), view.clone(), before)
+        next(handle.clone(), view.clone(), before)
     });
-    Ok(answer::stream("application/json", readings.boxed()))
+    Ok(response::stream("application/json", readings.boxed()))
 }
 
 async fn next(
-    own: Containers,
+    handle: Containers,
     view: ContainerView,
     before: Option<Option<ContainerStats>>,
 ) -> Option<(Bytes, Option<Option<ContainerStats>>)> {
     if before.is_some() {
         tokio::time::sleep(INTERVAL).await;
     }
-    let now = own.stats(&view.docker_id).await.ok()?;
-    let line = shown(&view, now.as_ref(), before.flatten().as_ref());
+    let now = handle.stats(&view.docker_id).await.ok()?;
+    let line = to_json(&view, now.as_ref(), before.flatten().as_ref());
     Some((format!("{line}\n").into(), Some(now)))
 }

@@ -1,13 +1,13 @@
-//! "Up 5 minutes (healthy)": how a container is, for people. Pure.
+//! Formats a container's status, such as "Up 5 minutes (healthy)". Pure.
 
 use std::time::Duration;
 
 use prost_types::Timestamp;
 use swarm_proto::v1::{ContainerPhase, ContainerProgress};
 
-/// A length of time as people say it: "About a minute", "3 weeks".
+/// Formats a duration as Docker does: "About a minute", "3 weeks".
 #[must_use]
-pub fn in_words(span: Duration) -> String {
+pub fn human_duration(span: Duration) -> String {
     let seconds = span.as_secs();
     let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
     match (seconds, minutes, hours) {
@@ -25,7 +25,7 @@ pub fn in_words(span: Duration) -> String {
     }
 }
 
-/// From then to now; nothing if it is yet to come.
+/// Returns the time elapsed since `at`; zero if it is in the future.
 fn since(at: Option<&Timestamp>, now: Timestamp) -> Duration {
     let at = at.copied().unwrap_or(now);
     let nanos = |at: Timestamp| i128::from(at.seconds) * 1_000_000_000 + i128::from(at.nanos);
@@ -33,11 +33,11 @@ fn since(at: Option<&Timestamp>, now: Timestamp) -> Duration {
     Duration::from_nanos(nanos)
 }
 
-/// What `docker ps` shows as its status.
+/// Returns the STATUS column of `docker ps`.
 #[must_use]
 pub fn status(progress: &ContainerProgress, now: Timestamp) -> String {
-    let up = || in_words(since(progress.started_at.as_ref(), now));
-    let ago = || in_words(since(progress.finished_at.as_ref(), now));
+    let up = || human_duration(since(progress.started_at.as_ref(), now));
+    let ago = || human_duration(since(progress.finished_at.as_ref(), now));
     let code = progress.exit_code;
     match progress.phase() {
         ContainerPhase::Created => "Created".to_owned(),
@@ -54,7 +54,7 @@ pub fn status(progress: &ContainerProgress, now: Timestamp) -> String {
     }
 }
 
-/// One word for it.
+/// Returns Docker's name for a container state.
 #[must_use]
 pub fn word(phase: ContainerPhase) -> &'static str {
     match phase {
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_said_as_docker_says_them() {
+    fn durations_are_formatted_like_dockers() {
         for (seconds, words) in [
             (0, "Less than a second"),
             (1, "1 second"),
@@ -89,12 +89,12 @@ mod tests {
             (70 * 86400, "2 months"),
             (800 * 86400, "2 years"),
         ] {
-            assert_eq!(in_words(Duration::from_secs(seconds)), words, "{seconds}");
+            assert_eq!(human_duration(Duration::from_secs(seconds)), words, "{seconds}");
         }
     }
 
     #[test]
-    fn a_status_has_its_time_and_what_is_special() {
+    fn a_status_shows_duration_exit_code_and_health() {
         let at = |seconds| Some(Timestamp { seconds, nanos: 0 });
         let now = at(100).unwrap();
         let mut progress = ContainerProgress {

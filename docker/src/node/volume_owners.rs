@@ -7,21 +7,22 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
 
-use crate::answer::{Refusal, Reply, empty, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::request::ApiRequest;
 
-/// Most owners of one assignment, and most bytes of the labels of each: a certificate's limits are no larger.
+/// Maximum number of owners per assignment, and of label bytes per owner. A certificate's limits
+/// are no larger.
 const OWNERS_MAX: usize = 32;
 const LABEL_BYTES_MAX: usize = 512;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Assignment {
-    /// The labels of each owner. None reserves the volume for admins.
+    /// The labels of each owner. An empty list reserves the volume for admins.
     owners: Vec<BTreeMap<String, String>>,
 }
 
-fn shown(volume: &Volume) -> Value {
+fn to_json(volume: &Volume) -> Value {
     let ownership = volume.restriction().or_else(|| volume.ownership.clone());
     let access = match ownership.as_ref().map(VolumeOwnership::access) {
         None => "unowned",
@@ -35,27 +36,27 @@ fn shown(volume: &Volume) -> Value {
 }
 
 /// `swarm volume owners`
-pub async fn list(call: Call) -> Reply {
-    let volumes = super::containers(&call.api)?.volumes();
-    ok(&volumes.iter().map(|view| shown(&view.volume)).collect())
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let volumes = super::containers(&req.api)?.volumes();
+    ok(&volumes.iter().map(|view| to_json(&view.volume)).collect())
 }
 
 /// `swarm volume assign`
-pub async fn assign(mut call: Call) -> Reply {
-    let given: Assignment = call.json().await?;
+pub async fn assign(mut req: ApiRequest) -> ApiResult {
+    let given: Assignment = req.json().await?;
     let ownership = ownership(given.owners)?;
-    let own = super::containers(&call.api)?;
-    own.assign_volume(call.variable("name"), ownership).await?;
+    let handle = super::containers(&req.api)?;
+    handle.assign_volume(req.variable("name"), ownership).await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, Refusal> {
+fn ownership(owners: Vec<BTreeMap<String, String>>) -> Result<VolumeOwnership, ApiError> {
     let is_valid = |labels: &BTreeMap<String, String>| {
         let bytes = labels.iter().map(|(key, value)| key.len() + value.len());
         !labels.contains_key("") && bytes.sum::<usize>() <= LABEL_BYTES_MAX
     };
     if owners.len() > OWNERS_MAX || !owners.iter().all(is_valid) {
-        return Err(Refusal::bad(format!(
+        return Err(ApiError::bad_request(format!(
             "invalid owners: give at most {OWNERS_MAX}, each with labels that have keys and at most {LABEL_BYTES_MAX} bytes"
         )));
     }

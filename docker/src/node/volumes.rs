@@ -1,4 +1,4 @@
-//! `docker volume`: directories of this node with a name.
+//! `docker volume` for this node's local volumes.
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -6,19 +6,19 @@ use swarm_agent::containers::{Containers, VolumeView};
 use swarm_proto::v1::Volume;
 
 use super::input;
-use crate::answer::{self, Refusal, Reply, empty, ok};
-use crate::call::Call;
+use crate::response::{self, ApiError, ApiResult, empty, ok};
+use crate::request::ApiRequest;
 use crate::fields::time;
-use crate::swarm::read::absent;
+use crate::swarm::read::reject_if_set;
 use crate::version::ApiVersion;
 
-fn own(call: &Call) -> Result<&Containers, Refusal> {
-    super::containers(&call.api)
+fn handle(req: &ApiRequest) -> Result<&Containers, ApiError> {
+    super::containers(&req.api)
 }
 
-/// A volume.
+/// Converts a volume to Docker's JSON.
 #[must_use]
-pub fn shown(view: &VolumeView) -> Value {
+pub fn to_json(view: &VolumeView) -> Value {
     let volume = &view.volume;
     let options = (!volume.options.is_empty()).then_some(&volume.options);
     let mut labels = volume.labels.clone();
@@ -38,31 +38,31 @@ pub fn shown(view: &VolumeView) -> Value {
 }
 
 /// `docker volume ls`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.flag("dangling")?;
-    let volumes = own(&call)?.volumes();
+    let volumes = handle(&req)?.volumes();
     let chosen = volumes.iter().filter(|view| {
         dangling.is_none_or(|dangling| dangling == view.used_by.is_empty())
             && filters.any("driver", |driver| driver == "local")
             && filters.matches("name", &view.volume.name)
             && filters.labels(&view.volume.labels)
     });
-    ok(&json!({"Volumes": chosen.map(shown).collect::<Vec<_>>(), "Warnings": null}))
+    ok(&json!({"Volumes": chosen.map(to_json).collect::<Vec<_>>(), "Warnings": null}))
 }
 
 /// `docker volume inspect`
-pub async fn inspect(call: Call) -> Reply {
-    ok(&shown(&own(&call)?.volume(call.variable("name"))?))
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    ok(&to_json(&handle(&req)?.volume(req.variable("name"))?))
 }
 
 /// `docker volume create`
-pub async fn create(mut call: Call) -> Reply {
-    let given: input::Volume = call.json().await?;
-    absent("a volume of the cluster", &given.cluster_volume_spec)?;
+pub async fn create(mut req: ApiRequest) -> ApiResult {
+    let given: input::Volume = req.json().await?;
+    reject_if_set("a cluster volume", &given.cluster_volume_spec)?;
     if !matches!(given.driver.as_str(), "" | "local") {
-        return Err(Refusal::missing(format!(
+        return Err(ApiError::not_found(format!(
             "create {1}: error looking up volume plugin {0}: plugin \"{0}\" not found",
             given.driver, given.name
         )));
@@ -75,34 +75,34 @@ pub async fn create(mut call: Call) -> Reply {
         options: given.driver_opts,
         ..Volume::default()
     };
-    let made = own(&call)?.create_volume(volume).await?;
-    Ok(answer::json(StatusCode::CREATED, &shown(&made)))
+    let made = handle(&req)?.create_volume(volume).await?;
+    Ok(response::json(StatusCode::CREATED, &to_json(&made)))
 }
 
 /// `docker volume rm`
-pub async fn remove(call: Call) -> Reply {
-    let force = call.query.flag("force");
-    own(&call)?
-        .remove_volume(call.variable("name"), force)
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let force = req.query.flag("force");
+    handle(&req)?
+        .remove_volume(req.variable("name"), force)
         .await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
 /// `docker volume prune`
-pub async fn prune(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["label", "label!", "all"])?;
-    // Older clients mean all of them.
+    // Before API 1.42, prune also removes named volumes.
     let all = filters
         .flag("all")?
-        .unwrap_or(call.version < ApiVersion(1, 42));
+        .unwrap_or(req.version < ApiVersion(1, 42));
     let chosen = |view: &VolumeView| {
         (all || view.volume.anonymous)
-                // As with Docker: what was made with options is not removed by the way.
+                // As in Docker, volumes created with driver options are never pruned.
                 && view.volume.options.is_empty()
                 && filters.labels(&view.volume.labels)
     };
-    let pruned = own(&call)?.prune_volumes(chosen).await?;
+    let pruned = handle(&req)?.prune_volumes(chosen).await?;
     let removed = (!pruned.removed.is_empty()).then_some(pruned.removed);
     ok(&json!({"VolumesDeleted": removed, "SpaceReclaimed": pruned.reclaimed}))
 }

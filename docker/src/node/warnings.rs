@@ -1,12 +1,12 @@
-//! What a client may ask for although it changes nothing here, and what it is told of that. Pure.
+//! Log driver validation, and warnings about accepted options that have no effect. Pure.
 
 use swarm_proto::log_driver::{DRIVERS, LogError};
 use swarm_proto::v1::LogDriver;
 
 use super::input::{HostConfig, LogConfig};
-use crate::answer::Refusal;
+use crate::response::ApiError;
 
-/// Those that containers and services can have, as Docker lists them: without "none".
+/// Returns the supported log drivers as Docker lists them: sorted and without "none".
 pub fn log_drivers() -> Vec<&'static str> {
     let mut all = DRIVERS.to_vec();
     all.retain(|name| *name != "none");
@@ -14,28 +14,28 @@ pub fn log_drivers() -> Vec<&'static str> {
     all
 }
 
-/// What becomes of a container's output. `None`: nothing was said.
+/// Validates and converts a container's log configuration. Returns `None` if it is empty.
 ///
 /// # Errors
-/// In Docker's words, for drivers and options that there are not.
-pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, Refusal> {
+/// Fails with Docker's message if the driver or an option is unknown.
+pub fn log_driver(log: &LogConfig) -> Result<Option<LogDriver>, ApiError> {
     let driver = LogDriver {
         name: log.r#type.clone(),
         options: log.config.clone(),
     };
     match driver.destination() {
         Ok(_) => Ok((driver != LogDriver::default()).then_some(driver)),
-        Err(LogError::Driver(name)) => Err(Refusal::bad(format!(
+        Err(LogError::Driver(name)) => Err(ApiError::bad_request(format!(
             "logger: no log driver named '{name}' is registered"
         ))),
-        Err(LogError::Option { driver, option }) => Err(Refusal::bad(format!(
+        Err(LogError::Option { driver, option }) => Err(ApiError::bad_request(format!(
             "unknown log opt '{option}' for {driver} log driver"
         ))),
-        Err(error) => Err(Refusal::bad(error.to_string())),
+        Err(error) => Err(ApiError::bad_request(error.to_string())),
     }
 }
 
-/// A sentence for each wish that is kept and told back, but has no effect.
+/// Returns a warning for each option that is stored and shown by `inspect` but has no effect.
 #[must_use]
 pub fn of(host: &HostConfig) -> Vec<String> {
     let mut all = Vec::new();
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_of_logs_are_those_of_docker() {
+    fn log_options_are_validated_like_dockers() {
         let log = |driver: &str, option: &str| {
             let log = LogConfig {
                 r#type: driver.to_owned(),
@@ -76,7 +76,7 @@ mod tests {
             };
             log_driver(&log)
                 .map(drop)
-                .map_err(|refusal| refusal.message)
+                .map_err(|error| error.message)
         };
         assert_eq!(log("", "max-size"), Ok(()));
         assert_eq!(log("syslog", "tag"), Ok(()));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_what_has_no_effect_is_told() {
+    fn options_without_effect_produce_warnings() {
         let mut host = HostConfig::default();
         assert!(of(&host).is_empty());
         host.memory_swappiness = Some(-1);

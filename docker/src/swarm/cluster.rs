@@ -1,4 +1,4 @@
-//! `docker swarm`: the cluster itself, and this node's way in and out.
+//! `docker swarm`: init, join, leave, inspect, update and unlock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use swarm_proto::v1::{
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::extra::{self, asks_nothing};
+use super::extra::{self, is_unset};
 use super::{availability, write};
 use crate::Api;
-use crate::answer::{Refusal, Reply, empty, ok};
-use crate::call::{Call, read};
+use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::request::{ApiRequest, read};
 use crate::fields::{Fields, nanos, span};
 
-/// How long a client waits until a new manager answers.
-const READY_WITHIN: Duration = Duration::from_secs(20);
-/// Between two looks at it.
-const LOOK: Duration = Duration::from_millis(50);
-/// The feature level since which managers store what only Docker's clients say of the cluster.
-const KEEPS_EXTRA: u32 = 5;
-const NOT_YET: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
+/// How long a request waits for a new manager to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between readiness checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// First feature level at which managers store `docker_extra` in the cluster spec.
+const DOCKER_EXTRA_LEVEL: u32 = 5;
+const JOIN_TIMEOUT_MESSAGE: &str = "Timeout was reached before node joined. The attempt to join the swarm will continue in the background. Use the \"docker info\" command to see the current swarm status of your node.";
 
 macro_rules! inputs {
     ($($name:ident { $($field:ident: $kind:ty,)* })*) => {$(
@@ -86,23 +86,23 @@ inputs! {
     Unlock { unlock_key: String, }
 }
 
-/// Docker answers so when a node is where it should not be to do this.
-fn of_place(status: Status) -> Refusal {
+/// Converts a status. Like Docker, uses 503 if the node's membership forbids the operation.
+fn membership_error(status: Status) -> ApiError {
     let misplaced = status.code() == Code::FailedPrecondition;
-    let refusal = Refusal::from(status);
-    Refusal {
+    let error = ApiError::from(status);
+    ApiError {
         status: if misplaced {
             StatusCode::SERVICE_UNAVAILABLE
         } else {
-            refusal.status
+            error.status
         },
-        ..refusal
+        ..error
     }
 }
 
-/// The spec in our form. What it leaves out, or has as 0, becomes the default. What it says beyond is kept, and told back.
-/// Also returns the root that it brings, which is kept nowhere here.
-fn cluster_spec(mut given: Value) -> Result<(ClusterSpec, RotateRootRequest), Refusal> {
+/// Converts Docker's swarm spec. Missing and zero values become defaults, and unknown fields are
+/// preserved in `docker_extra`. The root CA is returned separately and is not stored in the spec.
+fn cluster_spec(mut given: Value) -> Result<(ClusterSpec, RotateRootRequest), ApiError> {
     let read: Spec = read(given.clone())?;
     let root = RotateRootRequest {
         cert_pem: read.ca_config.signing_ca_cert.clone().into(),
@@ -120,21 +120,21 @@ fn cluster_spec(mut given: Value) -> Result<(ClusterSpec, RotateRootRequest), Re
             }
         }
     }
-    spec.docker_extra = extra::beyond(&given, &told(&spec));
+    spec.docker_extra = extra::extract(&given, &spec_to_json(&spec));
     Ok((spec, root))
 }
 
-fn converted(spec: Spec) -> Result<ClusterSpec, Refusal> {
+fn converted(spec: Spec) -> Result<ClusterSpec, ApiError> {
     let ca = &spec.ca_config;
     if !ca.external_cas.is_empty() {
-        return Err(Refusal::unsupported(
-            "certificates of another CA are not supported by this engine",
+        return Err(ApiError::unsupported(
+            "external CAs are not supported by this engine",
         ));
     }
     let limit = spec.orchestration.task_history_retention_limit;
     let limit = limit.map(|limit| {
         u64::try_from(limit)
-            .map_err(|_| Refusal::bad("TaskHistoryRetentionLimit must not be negative"))
+            .map_err(|_| ApiError::bad_request("TaskHistoryRetentionLimit must not be negative"))
     });
     let given = |nanos: i64| (nanos != 0).then(|| span(nanos));
     Ok(ClusterSpec {
@@ -156,16 +156,16 @@ fn converted(spec: Spec) -> Result<ClusterSpec, Refusal> {
 }
 
 /// `swarm init`
-pub async fn init(mut call: Call) -> Reply {
-    let given: Init = call.json().await?;
-    let info = call.api.local().info(InfoRequest {}).await?.into_inner();
+pub async fn init(mut req: ApiRequest) -> ApiResult {
+    let given: Init = req.json().await?;
+    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
     if given.force_new_cluster && info.state() != LocalState::Inactive {
-        return force_new_cluster(&call.api, given, info.node_id).await;
+        return force_new_cluster(&req.api, given, info.node_id).await;
     }
     let (mut spec, root) = cluster_spec(given.spec)?;
     if root != RotateRootRequest::default() {
-        return Err(Refusal::unsupported(
-            "a new swarm has a root of its own: `docker swarm ca --rotate` gives it yours",
+        return Err(ApiError::unsupported(
+            "a new swarm generates its own root CA: install yours afterwards with `docker swarm ca --rotate`",
         ));
     }
     spec.autolock |= given.auto_lock_managers;
@@ -181,10 +181,10 @@ pub async fn init(mut call: Call) -> Reply {
         data_path_port: given.data_path_port,
         autolock: spec.autolock,
     };
-    let api = call.api.clone();
-    let made = api.local().init(request).await.map_err(of_place)?;
+    let api = req.api.clone();
+    let made = api.local().init(request).await.map_err(membership_error)?;
     let node_id = made.into_inner().node_id;
-    // Clients ask about the new cluster at once.
+    // Clients query the new cluster immediately.
     ready(&api, &node_id).await?;
     api.events().joined();
     let cluster = api.control().get_cluster(GetClusterRequest {}).await?;
@@ -194,15 +194,15 @@ pub async fn init(mut call: Call) -> Reply {
         spec: Some(spec),
     };
     if cluster.spec != update.spec {
-        (api.control().update_cluster(update).await).map_err(Refusal::of_write)?;
+        (api.control().update_cluster(update).await).map_err(ApiError::from_write_status)?;
     }
     ok(&Value::from(node_id))
 }
 
 /// `swarm init --force-new-cluster`
-async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> Reply {
+async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> ApiResult {
     if given.data_path_port != 0 || !given.default_addr_pool.is_empty() {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "a recovered swarm keeps its data path port and its address pools: leave them out",
         ));
     }
@@ -217,7 +217,7 @@ async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> Reply {
             force: true,
         })
         .await
-        .map_err(of_place)?;
+        .map_err(membership_error)?;
     ready(api, &node_id).await?;
     if given.auto_lock_managers {
         let cluster = api
@@ -235,21 +235,22 @@ async fn force_new_cluster(api: &Api, given: Init, node_id: String) -> Reply {
         api.control()
             .update_cluster(update)
             .await
-            .map_err(Refusal::of_write)?;
+            .map_err(ApiError::from_write_status)?;
     }
     ok(&Value::from(node_id))
 }
 
-/// Waits until this node answers as a manager, and has told all that is known of it: clients change it at once.
-async fn ready(api: &Api, node_id: &str) -> Result<(), Refusal> {
-    let deadline = Instant::now() + READY_WITHIN;
+/// Waits until this node is a ready manager and has reported its description, because clients
+/// update the node immediately.
+async fn ready(api: &Api, node_id: &str) -> Result<(), ApiError> {
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         let r#ref = node_id.to_owned();
         match api.control().get_node(GetNodeRequest { r#ref }).await {
             Ok(node) if is_ready(node.get_ref()) => return Ok(()),
             Ok(_) if Instant::now() > deadline => return Ok(()),
             Err(status) if Instant::now() > deadline => return Err(status.into()),
-            _ => sleep(LOOK).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -260,8 +261,8 @@ fn is_ready(node: &Node) -> bool {
 }
 
 /// `swarm join`
-pub async fn join(mut call: Call) -> Reply {
-    let given: Join = call.json().await?;
+pub async fn join(mut req: ApiRequest) -> ApiResult {
+    let given: Join = req.json().await?;
     let request = JoinClusterRequest {
         token: given.join_token,
         remotes: given.remote_addrs,
@@ -270,28 +271,28 @@ pub async fn join(mut call: Call) -> Reply {
         data_path_addr: given.data_path_addr,
         availability: availability(&given.availability)?.into(),
     };
-    let joined = call.api.local().join(request).await.map_err(of_place)?;
-    let deadline = Instant::now() + READY_WITHIN;
-    // Clients ask at once as what it has joined.
+    let joined = req.api.local().join(request).await.map_err(membership_error)?;
+    let deadline = Instant::now() + READY_TIMEOUT;
+    // Clients immediately query which role the node has joined with.
     while joined.get_ref().role() == NodeRole::Manager {
-        let info = call.api.local().info(InfoRequest {}).await?.into_inner();
+        let info = req.api.local().info(InfoRequest {}).await?.into_inner();
         if info.control_available {
             break;
         }
         if Instant::now() > deadline {
-            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, NOT_YET));
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, JOIN_TIMEOUT_MESSAGE));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    call.api.events().joined();
+    req.api.events().joined();
     Ok(empty(StatusCode::OK))
 }
 
 /// `swarm leave`
-pub async fn leave(call: Call) -> Reply {
-    let force = call.query.flag("force");
+pub async fn leave(req: ApiRequest) -> ApiResult {
+    let force = req.query.flag("force");
     let request = LeaveClusterRequest { force };
-    let left = call.api.local().leave(request).await.map_err(of_place)?;
+    let left = req.api.local().leave(request).await.map_err(membership_error)?;
     let warning = left.into_inner().warning;
     if !warning.is_empty() {
         tracing::warn!("{warning}");
@@ -299,14 +300,14 @@ pub async fn leave(call: Call) -> Reply {
     Ok(empty(StatusCode::OK))
 }
 
-/// The cluster as `docker info` shows it.
+/// Converts the cluster to the JSON of `docker info`.
 #[must_use]
-pub fn shown(cluster: &Cluster) -> Value {
+pub fn to_json(cluster: &Cluster) -> Value {
     fields(cluster).into()
 }
 
-/// The spec without what only Docker's clients have said.
-fn told(spec: &ClusterSpec) -> Value {
+/// Converts the spec to Docker's JSON, without `docker_extra`.
+fn spec_to_json(spec: &ClusterSpec) -> Value {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let or_default = |span: Option<prost_types::Duration>, default: Duration| match span {
         Some(span) => nanos(&span),
@@ -327,21 +328,22 @@ fn told(spec: &ClusterSpec) -> Value {
     })
 }
 
-/// The same with that, and what Docker has where nobody has said anything.
-fn whole(spec: &ClusterSpec) -> Value {
-    let mut whole = told(spec);
-    extra::put_back(&mut whole, &spec.docker_extra);
+/// Converts the spec to Docker's JSON, including `docker_extra` and Docker's Raft defaults.
+fn full_spec(spec: &ClusterSpec) -> Value {
+    let mut full_spec = spec_to_json(spec);
+    extra::restore(&mut full_spec, &spec.docker_extra);
     let defaults = json!({"Raft": {
         "KeepOldSnapshots": 0,
         "LogEntriesForSlowFollowers": 500,
         "ElectionTick": 10,
         "HeartbeatTick": 1,
     }});
-    extra::put_back(&mut whole, &defaults.to_string());
-    whole
+    extra::restore(&mut full_spec, &defaults.to_string());
+    full_spec
 }
 
-/// Who has issued a certificate and whom its holder trusts, by their digests. Clients follow a rotation by it.
+/// Builds `TLSInfo` from the digests of the issuing root and the trusted root. Clients use it to
+/// track a rotation.
 pub(super) fn tls_info(root: &RootCa, [issuer, trusted]: [&str; 2]) -> Value {
     let find = |digest: &str| {
         let others = root
@@ -372,7 +374,7 @@ pub(super) fn tls_info(root: &RootCa, [issuer, trusted]: [&str; 2]) -> Value {
 fn fields(cluster: &Cluster) -> Fields {
     let root = cluster.root_ca.clone().unwrap_or_default();
     write::head(&cluster.id, cluster.meta.as_ref())
-        .put("Spec", whole(&cluster.spec.clone().unwrap_or_default()))
+        .put("Spec", full_spec(&cluster.spec.clone().unwrap_or_default()))
         .put(
             "TLSInfo",
             tls_info(
@@ -389,12 +391,12 @@ fn fields(cluster: &Cluster) -> Fields {
         .put("DataPathPort", cluster.data_path_port)
 }
 
-/// The cluster with its join tokens.
-pub async fn inspect(call: Call) -> Reply {
-    let mut control = call.api.control();
+/// Returns the cluster with its join tokens.
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let mut control = req.api.control();
     let cluster = control.get_cluster(GetClusterRequest {}).await?;
     let tokens = match control.get_join_tokens(GetJoinTokensRequest {}).await {
-        // Tools that only look ask for the cluster too.
+        // Read-only tools inspect the cluster too, so omit the tokens instead of failing.
         Err(status) if status.code() == Code::PermissionDenied => Default::default(),
         tokens => tokens?.into_inner(),
     };
@@ -403,59 +405,59 @@ pub async fn inspect(call: Call) -> Reply {
 }
 
 /// `swarm update`, and `--rotate` of `swarm ca`, `join-token` and `unlock-key`
-pub async fn update(mut call: Call) -> Reply {
-    let (mut spec, root) = cluster_spec(call.value().await?)?;
-    let version = call.query.object_version("swarm")?;
-    let mut control = call.api.control();
-    // Docker's clients do not know what services are allowed.
+pub async fn update(mut req: ApiRequest) -> ApiResult {
+    let (mut spec, root) = cluster_spec(req.value().await?)?;
+    let version = req.query.object_version("swarm")?;
+    let mut control = req.api.control();
+    // Preserve the settings that Docker clients do not know, such as allowed privileges.
     let old = control
         .get_cluster(GetClusterRequest {})
         .await?
         .into_inner();
     let old = old.spec.unwrap_or_default();
-    let rotation = |spec: &ClusterSpec| whole(spec)["CAConfig"]["ForceRotate"].clone();
+    let rotation = |spec: &ClusterSpec| full_spec(spec)["CAConfig"]["ForceRotate"].clone();
     let rotates = root != RotateRootRequest::default()
-        || (!asks_nothing(&rotation(&spec)) && rotation(&spec) != rotation(&old));
-    let rotates_key = spec.autolock && call.query.flag("rotateManagerUnlockKey");
+        || (!is_unset(&rotation(&spec)) && rotation(&spec) != rotation(&old));
+    let rotates_key = spec.autolock && req.query.flag("rotateManagerUnlockKey");
     spec.rebalance_per_hour = old.rebalance_per_hour;
     spec.allowed = old.allowed;
-    // While managers are upgraded one by one, it must still be possible to change the rest.
-    let info = call.api.local().info(InfoRequest {}).await?.into_inner();
-    if info.feature_level < KEEPS_EXTRA {
+    // During a rolling upgrade of the managers, the other fields must remain updatable.
+    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    if info.feature_level < DOCKER_EXTRA_LEVEL {
         spec.docker_extra.clear();
     }
     let update = UpdateClusterRequest {
         version,
         spec: Some(spec),
     };
-    (control.update_cluster(update).await).map_err(Refusal::of_write)?;
+    (control.update_cluster(update).await).map_err(ApiError::from_write_status)?;
     if rotates {
-        control.rotate_root(root).await.map_err(Refusal::of_write)?;
+        control.rotate_root(root).await.map_err(ApiError::from_write_status)?;
     }
     if rotates_key {
         control
             .get_unlock_key(GetUnlockKeyRequest { rotate: true })
             .await
-            .map_err(Refusal::of_write)?;
+            .map_err(ApiError::from_write_status)?;
     }
     for (flag, role) in [
         ("rotateWorkerToken", NodeRole::Worker),
         ("rotateManagerToken", NodeRole::Manager),
     ] {
-        if call.query.flag(flag) {
+        if req.query.flag(flag) {
             let role = role.into();
             (control
                 .rotate_join_token(RotateJoinTokenRequest { role })
                 .await)
-                .map_err(Refusal::of_write)?;
+                .map_err(ApiError::from_write_status)?;
         }
     }
     Ok(empty(StatusCode::OK))
 }
 
 /// `swarm unlock-key`
-pub async fn unlock_key(call: Call) -> Reply {
-    let found = call
+pub async fn unlock_key(req: ApiRequest) -> ApiResult {
+    let found = req
         .api
         .control()
         .get_unlock_key(GetUnlockKeyRequest::default())
@@ -464,11 +466,11 @@ pub async fn unlock_key(call: Call) -> Reply {
 }
 
 /// `swarm unlock`
-pub async fn unlock(mut call: Call) -> Reply {
-    let Unlock { unlock_key: key } = call.json().await?;
-    match call.api.recovery().unlock(UnlockRequest { key }).await {
+pub async fn unlock(mut req: ApiRequest) -> ApiResult {
+    let Unlock { unlock_key: key } = req.json().await?;
+    match req.api.recovery().unlock(UnlockRequest { key }).await {
         Err(status) if status.code() == Code::FailedPrecondition => {
-            Err(Refusal::new(StatusCode::CONFLICT, status.message()))
+            Err(ApiError::new(StatusCode::CONFLICT, status.message()))
         }
         Err(status) => Err(status.into()),
         Ok(_) => Ok(empty(StatusCode::OK)),

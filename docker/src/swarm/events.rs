@@ -1,9 +1,9 @@
-//! Events: what has happened in the cluster, from the managers' watch.
+//! `docker events` for one node: cluster events from the managers' watch, and local events.
 //!
-//! One loop watches as long as this node is a manager, remembers the last events, and tells everybody who listens.
-//! A listener that does not read loses events, and is told so by the end of its stream. What was before, and what happens
-//! to tasks, the managers' journal says: Docker's engine forgets it, and has no events of tasks. So only those who ask
-//! for them by `type=task` or `task=NAME` get them.
+//! While this node is a manager, one loop watches the store, retains the latest events and
+//! broadcasts them. A client that lags loses events, and its stream ends. Older events and task
+//! events come from the manager's journal. Docker has no task events, so they are sent only to
+//! clients that filter by `type=task` or `task=NAME`.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use tonic::Status;
 
 use super::{nodes, write};
 use crate::Api;
-use crate::answer::{self, Refusal, Reply};
-use crate::call::Call;
+use crate::response::{self, ApiError, ApiResult};
+use crate::request::ApiRequest;
 use crate::fields::{Fields, parse_time};
 use crate::filters::Filters;
 
-/// Events that are remembered for those who ask `since` when, as many as Docker's engine does.
-const REMEMBERED: usize = 256;
-/// Events that may wait for a slow listener.
-const WAITING: usize = 1024;
-/// Before a node that is no manager is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Number of events retained for `since` queries; the same as in dockerd.
+const RETAINED_MAX: usize = 256;
+/// Number of events buffered for a slow client.
+const QUEUE_MAX: usize = 1024;
+/// Delay before the watch is retried, for example on a node that is not a manager.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Of which everybody is told.
+/// Object kinds whose events are sent by default.
 const KINDS: [ObjectKind; 5] = [
     ObjectKind::Node,
     ObjectKind::Service,
@@ -46,29 +46,29 @@ const KINDS: [ObjectKind; 5] = [
     ObjectKind::Config,
 ];
 
-/// Something has happened.
+/// An event in Docker's model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// "service", "container"…
+    /// The object type, such as "service" or "container".
     pub kind: &'static str,
-    /// "create", "update", "remove"…
+    /// The action, such as "create", "update" or "remove".
     pub action: String,
-    /// Of the object.
+    /// The object's ID.
     pub id: String,
-    /// Its name, and what has changed.
+    /// The object's name and changed values.
     pub attributes: BTreeMap<String, String>,
-    /// "swarm", or "local" for what only this node has.
+    /// "swarm", or "local" for node-local objects.
     pub scope: &'static str,
-    /// Nanoseconds since 1970.
+    /// The time in nanoseconds since the Unix epoch.
     pub nanos: i128,
 }
 
 impl Event {
-    /// As clients read it.
+    /// Converts the event to Docker's JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         let fields = match self.kind {
-            // As older clients look for them.
+            // Legacy fields that older clients read.
             "container" | "image" => Fields::new()
                 .put("status", self.action.as_str())
                 .put("id", self.id.as_str())
@@ -89,9 +89,9 @@ impl Event {
             .into()
     }
 
-    /// Whether the filters of a listener let it pass.
+    /// Returns whether the event matches a client's filters.
     fn passes(&self, filters: &Filters) -> bool {
-        // "nginx" is also "nginx:latest".
+        // "nginx" also matches "nginx:latest".
         let of_image = |wanted: &String| {
             let image = self.attributes.get("image");
             image.is_some_and(|image| {
@@ -130,10 +130,10 @@ impl Event {
     }
 }
 
-/// As the managers' journal has it.
+/// Converts an event from the manager's journal.
 impl From<Happening> for Event {
-    fn from(told: Happening) -> Self {
-        let kind = match told.kind() {
+    fn from(entry: Happening) -> Self {
+        let kind = match entry.kind() {
             ObjectKind::Node => "node",
             ObjectKind::Service => "service",
             ObjectKind::Network => "network",
@@ -141,13 +141,13 @@ impl From<Happening> for Event {
             ObjectKind::Config => "config",
             _ => "task",
         };
-        let mut attributes = BTreeMap::from([("name".to_owned(), told.name)]);
-        for (key, value) in [("detail", told.detail), ("node", told.node)] {
+        let mut attributes = BTreeMap::from([("name".to_owned(), entry.name)]);
+        for (key, value) in [("detail", entry.detail), ("node", entry.node)] {
             if !value.is_empty() {
                 attributes.insert(key.to_owned(), value);
             }
         }
-        let mut action = told.action;
+        let mut action = entry.action;
         if kind == "node" && !["create", "update", "remove"].contains(&action.as_str()) {
             attributes.insert("state.new".to_owned(), action);
             action = "update".to_owned();
@@ -155,15 +155,15 @@ impl From<Happening> for Event {
         Self {
             kind,
             action,
-            id: told.id,
+            id: entry.id,
             attributes,
             scope: "swarm",
-            nanos: told.at.as_ref().map_or(0, nanos),
+            nanos: entry.at.as_ref().map_or(0, nanos),
         }
     }
 }
 
-/// Something that has happened to what this node has of its own.
+/// Converts an event about a node-local object.
 impl From<&containers::Event> for Event {
     fn from(event: &containers::Event) -> Self {
         Self {
@@ -177,7 +177,7 @@ impl From<&containers::Event> for Event {
     }
 }
 
-/// What has happened lately, and what happens.
+/// Recent cluster events and a broadcast channel for new ones.
 pub struct EventLog {
     last: Mutex<VecDeque<Arc<Event>>>,
     new: broadcast::Sender<Arc<Event>>,
@@ -188,45 +188,46 @@ impl Default for EventLog {
     fn default() -> Self {
         Self {
             last: Mutex::default(),
-            new: broadcast::channel(WAITING).0,
+            new: broadcast::channel(QUEUE_MAX).0,
             joined: Notify::new(),
         }
     }
 }
 
 impl EventLog {
-    /// Remembers an event and tells it.
-    pub fn tell(&self, event: Event) {
+    /// Retains an event and broadcasts it.
+    pub fn publish(&self, event: Event) {
         let event = Arc::new(event);
         let mut last = self.last.lock();
-        if last.len() == REMEMBERED {
+        if last.len() == RETAINED_MAX {
             last.pop_front();
         }
         last.push_back(Arc::clone(&event));
-        // Nobody may be listening. Under the lock: who begins to listen misses none, and has none twice.
+        // Fails only without subscribers. Sending under the lock ensures that a new subscriber
+        // neither misses an event nor gets it twice.
         let _ = self.new.send(event);
     }
 
-    /// This node may be a manager now: events are followed at once.
+    /// Retries the watch immediately, because this node may have become a manager.
     pub fn joined(&self) {
         self.joined.notify_one();
     }
 
-    /// What is remembered, and all that comes after it.
+    /// Returns the retained events and a receiver for all later ones.
     fn listen(&self) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
         let last = self.last.lock();
         (last.iter().cloned().collect(), self.new.subscribe())
     }
 }
 
-/// Follows the cluster for as long as it is polled.
+/// Records cluster events until the future is dropped.
 pub async fn follow(api: &Api) {
     loop {
         if let Err(status) = follow_once(api).await {
-            tracing::debug!(reason = status.message(), "no events of the cluster now");
+            tracing::debug!(reason = status.message(), "cannot watch cluster events");
         }
         tokio::select! {
-            () = tokio::time::sleep(PAUSE) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
             () = api.events().joined.notified() => {}
         }
     }
@@ -238,7 +239,7 @@ async fn follow_once(api: &Api) -> Result<(), Status> {
         ..WatchRequest::default()
     };
     let mut messages = api.control().watch(request).await?.into_inner();
-    // As they were, to say what has changed.
+    // The previous version of each object, for computing changed attributes.
     let mut known: HashMap<String, object::Object> = HashMap::new();
     while let Some(message) = messages.message().await? {
         for event in message.events {
@@ -253,16 +254,17 @@ async fn follow_once(api: &Api) -> Result<(), Status> {
                 WatchAction::Remove => known.remove(&id),
                 _ => known.insert(id, object.clone()),
             };
-            if let Some(event) = told(action, &object, old.as_ref()) {
-                api.events().tell(event);
+            if let Some(event) = docker_event(action, &object, old.as_ref()) {
+                api.events().publish(event);
             }
         }
     }
     Ok(())
 }
 
-/// The event that Docker's engine makes of a change; none of what is only an observation.
-fn told(action: WatchAction, new: &object::Object, old: Option<&object::Object>) -> Option<Event> {
+/// Converts a store change to Docker's event. Returns `None` for snapshots and for node updates
+/// that change nothing that Docker reports.
+fn docker_event(action: WatchAction, new: &object::Object, old: Option<&object::Object>) -> Option<Event> {
     let word = match action {
         WatchAction::Create => "create",
         WatchAction::Update => "update",
@@ -309,7 +311,7 @@ fn told(action: WatchAction, new: &object::Object, old: Option<&object::Object>)
     })
 }
 
-/// When it was: the store says so, but for what is gone.
+/// Returns an event's time: the stored timestamp, or the current time for a removal.
 fn at(action: WatchAction, meta: Option<&Meta>) -> i128 {
     let stored = meta.and_then(|meta| match action {
         WatchAction::Create => meta.created_at,
@@ -326,7 +328,7 @@ fn nanos(at: &Timestamp) -> i128 {
     i128::from(at.seconds) * 1_000_000_000 + i128::from(at.nanos)
 }
 
-/// "replicas.old", "replicas.new"…
+/// Changed attributes, such as "replicas.old" and "replicas.new".
 #[derive(Default)]
 struct Changes(BTreeMap<String, String>);
 
@@ -384,60 +386,60 @@ impl Changes {
 }
 
 /// `docker events`
-pub async fn stream(call: Call) -> Reply {
-    let filters = call.filters()?;
-    let time = |name: &str| parse_time(call.query.get(name)).map_err(Refusal::bad);
+pub async fn stream(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
+    let time = |name: &str| parse_time(req.query.get(name)).map_err(ApiError::bad_request);
     let (since, until) = (time("since")?, time("until")?);
     let (since, until) = (since.as_ref().map(nanos), until.as_ref().map(nanos));
     if let (Some(since), Some(until)) = (since, until)
         && since > until
     {
-        return Err(Refusal::bad(
+        return Err(ApiError::bad_request(
             "`since` time cannot be after `until` time".to_owned(),
         ));
     }
-    let (last, new) = call.api.events().listen();
+    let (last, new) = req.api.events().listen();
     let cluster_since = last.first().map(|event| event.nanos);
-    let own = call.api.containers().map(Containers::events);
-    let (own, own_new) =
-        own.map_or_else(Default::default, |events| (events.past, Some(events.next)));
-    let own = own.iter().map(|event| Arc::new(Event::from(&**event)));
-    let mut last: Vec<Arc<Event>> = last.into_iter().chain(own).collect();
+    let local = req.api.containers().map(Containers::events);
+    let (local, local_new) =
+        local.map_or_else(Default::default, |events| (events.past, Some(events.next)));
+    let local = local.iter().map(|event| Arc::new(Event::from(&**event)));
+    let mut last: Vec<Arc<Event>> = last.into_iter().chain(local).collect();
     let now = jiff::Timestamp::now().as_nanosecond();
-    let asks_tasks =
+    let wants_tasks =
         !filters.of("task").is_empty() || filters.of("type").iter().any(|kind| kind == "task");
     if let Some(since) = since {
         let known_since = cluster_since.unwrap_or(now);
-        let older = before(&call.api, &KINDS, since, until, known_since).await;
+        let older = before(&req.api, &KINDS, since, until, known_since).await;
         last.extend(older);
-        if asks_tasks {
-            last.extend(before(&call.api, &[ObjectKind::Task], since, until, now).await);
+        if wants_tasks {
+            last.extend(before(&req.api, &[ObjectKind::Task], since, until, now).await);
         }
     }
     last.sort_by_key(|event| event.nanos);
-    let tasks = match asks_tasks && until.is_none_or(|until| until > now) {
-        true => journal(&call.api, &[ObjectKind::Task], now, until).await?,
+    let tasks = match wants_tasks && until.is_none_or(|until| until > now) {
+        true => journal(&req.api, &[ObjectKind::Task], now, until).await?,
         false => futures::stream::pending().boxed(),
     };
     let wanted = move |event: &Arc<Event>| {
         event.passes(&filters) && until.is_none_or(|until| event.nanos <= until)
     };
-    // Without `since`, only what happens from now on.
+    // Without `since`, only new events are sent.
     let last = last.into_iter();
     let last: Vec<_> = last
         .filter(|event| since.is_some_and(|since| event.nanos >= since) && wanted(event))
         .map(|event| line(&event))
         .collect();
-    let own_new = match own_new {
-        Some(own) => told_by(own)
+    let local_new = match local_new {
+        Some(local) => until_lagged(local)
             .map(|event| Arc::new(Event::from(&*event)))
             .boxed(),
         None => futures::stream::pending().boxed(),
     };
-    // After a gap the stream ends: who listens knows that it has missed something.
+    // End the stream after a gap, so that the client knows that it missed events.
     let live = futures::stream::select(
-        told_by(new).map(Some).chain(futures::stream::iter([None])),
-        own_new.map(Some).chain(futures::stream::iter([None])),
+        until_lagged(new).map(Some).chain(futures::stream::iter([None])),
+        local_new.map(Some).chain(futures::stream::iter([None])),
     );
     let live = futures::stream::select(live, tasks.map(Some).chain(futures::stream::iter([None])));
     let live = live.take_while(|event| std::future::ready(event.is_some()));
@@ -456,10 +458,10 @@ pub async fn stream(call: Call) -> Reply {
         }
     };
     let events = futures::stream::iter(last).chain(live.take_until(end.boxed()));
-    Ok(answer::stream("application/json", events))
+    Ok(response::stream("application/json", events))
 }
 
-/// What the journal has from `since` on, until this or before that.
+/// Reads journal events from `since` up to `until`, excluding those at or after `known`.
 async fn before(
     api: &Api,
     kinds: &[ObjectKind],
@@ -478,7 +480,7 @@ async fn before(
     events.collect().await
 }
 
-/// What the managers' journal has, and what happens until then. This node must be a manager.
+/// Streams past and new journal events from `since` to `until`. This node must be a manager.
 async fn journal(
     api: &Api,
     kinds: &[ObjectKind],
@@ -497,16 +499,16 @@ async fn journal(
         ..EventsRequest::default()
     };
     let messages = api.insight().events(request).await?.into_inner();
-    let messages = messages.take_while(|told| std::future::ready(told.is_ok()));
-    let events = messages.flat_map(|told| {
-        let events = told.map(|told| told.events).unwrap_or_default();
+    let messages = messages.take_while(|message| std::future::ready(message.is_ok()));
+    let events = messages.flat_map(|message| {
+        let events = message.map(|message| message.events).unwrap_or_default();
         futures::stream::iter(events)
     });
-    Ok(events.map(|told| Arc::new(Event::from(told))).boxed())
+    Ok(events.map(|entry| Arc::new(Event::from(entry))).boxed())
 }
 
-/// Events until one was missed.
-fn told_by<T: Clone + Send + 'static>(
+/// Streams broadcast events, ending if the receiver lags.
+fn until_lagged<T: Clone + Send + 'static>(
     new: broadcast::Receiver<T>,
 ) -> impl futures::Stream<Item = T> + Send + 'static {
     futures::stream::unfold(new, |mut new| async move {
@@ -547,17 +549,17 @@ mod tests {
     }
 
     #[test]
-    fn an_event_says_what_has_changed() {
-        let event = told(WatchAction::Update, &service(3), Some(&service(2))).unwrap();
+    fn an_event_lists_the_changed_attributes() {
+        let event = docker_event(WatchAction::Update, &service(3), Some(&service(2))).unwrap();
         let attributes: Vec<_> = event
             .attributes
             .iter()
             .map(|(k, v)| format!("{k}={v}"))
             .collect();
         assert_eq!(attributes, ["name=web", "replicas.new=3", "replicas.old=2"]);
-        assert_eq!(told(WatchAction::Snapshot, &service(3), None), None);
+        assert_eq!(docker_event(WatchAction::Snapshot, &service(3), None), None);
         let node = object::Object::Node(Node::default());
-        assert_eq!(told(WatchAction::Update, &node, Some(&node)), None);
+        assert_eq!(docker_event(WatchAction::Update, &node, Some(&node)), None);
         let passes = |text: &str| event.passes(&Filters::parse(text).unwrap());
         assert!(passes(r#"{"service":["web"],"event":["update"]}"#));
         assert!(passes(r#"{"service":["s1"],"container":["x"]}"#));
@@ -575,19 +577,19 @@ mod tests {
     }
 
     #[test]
-    fn the_last_events_are_remembered_and_no_more() {
+    fn only_the_latest_events_are_retained() {
         let log = EventLog::default();
-        let event = told(WatchAction::Create, &service(1), None).unwrap();
-        for number in 0..REMEMBERED + 10 {
-            log.tell(Event {
+        let event = docker_event(WatchAction::Create, &service(1), None).unwrap();
+        for number in 0..RETAINED_MAX + 10 {
+            log.publish(Event {
                 id: number.to_string(),
                 ..event.clone()
             });
         }
         let (last, mut new) = log.listen();
-        assert_eq!(last.len(), REMEMBERED);
+        assert_eq!(last.len(), RETAINED_MAX);
         assert_eq!(last[0].id, "10");
-        log.tell(event);
+        log.publish(event);
         assert_eq!(new.try_recv().unwrap().id, "s1");
     }
 }

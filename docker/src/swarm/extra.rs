@@ -1,32 +1,34 @@
-//! What a client has said of an object beyond our messages. It is stored as JSON, and told back. Pure.
+//! Preserves spec fields that the protobuf messages lack. They are stored as JSON in `docker_extra`
+//! and returned by `inspect`. Pure.
 
 use serde_json::{Map, Value};
 
 use crate::fields::is_empty;
 
-/// Whether a value says nothing: empty, or made of what is empty.
+/// Returns whether a value is empty, or is an object whose values are all unset.
 #[must_use]
-pub fn asks_nothing(value: &Value) -> bool {
+pub fn is_unset(value: &Value) -> bool {
     match value {
-        Value::Object(map) => map.values().all(asks_nothing),
+        Value::Object(map) => map.values().all(is_unset),
         Value::Array(items) => items.is_empty(),
         value => is_empty(value),
     }
 }
 
-/// The parts of `given` that `written` has no key for, as JSON with sorted keys; empty if there are none.
+/// Returns the fields of `given` that `written` lacks, as JSON with sorted keys. Returns an empty
+/// string if there are none.
 ///
-/// What clients leave out when it is empty is not among them, or an object would differ after each round trip.
-/// `false` and `{}` are: some clients compare them with what is absent.
+/// Empty values are dropped: clients omit them, so an object would change with each round trip.
+/// `false` and `{}` are kept, because some clients distinguish them from an absent field.
 #[must_use]
-pub fn beyond(given: &Value, written: &Value) -> String {
-    match left(given, Some(written)) {
+pub fn extract(given: &Value, written: &Value) -> String {
+    match missing_from(given, Some(written)) {
         Some(Value::Object(map)) if !map.is_empty() => Value::Object(map).to_string(),
         _ => String::new(),
     }
 }
 
-fn left(given: &Value, written: Option<&Value>) -> Option<Value> {
+fn missing_from(given: &Value, written: Option<&Value>) -> Option<Value> {
     match (given, written) {
         (Value::Object(given), None | Some(Value::Object(_))) => {
             let nothing = Map::new();
@@ -37,14 +39,14 @@ fn left(given: &Value, written: Option<&Value>) -> Option<Value> {
                         .iter()
                         .find(|(name, _)| name.eq_ignore_ascii_case(key));
                     let key = of_same_name.map_or(key, |(name, _)| name);
-                    let value = left(value, of_same_name.map(|(_, value)| value))?;
+                    let value = missing_from(value, of_same_name.map(|(_, value)| value))?;
                     Some((key.clone(), value))
                 })
                 .collect();
             rest.sort_by(|(a, _), (b, _)| a.cmp(b));
-            // An empty object says something only where there was none.
-            let told = written.is_none() || !rest.is_empty();
-            told.then(|| Value::Object(rest.into_iter().collect()))
+            // An empty object matters only if `written` lacks the key.
+            let keep = written.is_none() || !rest.is_empty();
+            keep.then(|| Value::Object(rest.into_iter().collect()))
         }
         (_, Some(_)) => None,
         (Value::Bool(_), None) => Some(given.clone()),
@@ -52,9 +54,9 @@ fn left(given: &Value, written: Option<&Value>) -> Option<Value> {
     }
 }
 
-/// Puts the stored parts back where `written` has nothing.
-pub fn put_back(written: &mut Value, extra: &str) {
-    // Ours: it was written by `beyond`. Another writer's nonsense is left out.
+/// Adds the stored fields to `written` without overriding existing ones.
+pub fn restore(written: &mut Value, extra: &str) {
+    // The JSON normally comes from `extract`. Ignore invalid JSON from any other writer.
     if let Ok(extra) = serde_json::from_str(extra) {
         merge(written, extra);
     }
@@ -81,38 +83,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_beyond_comes_back_and_stays_the_same() {
+    fn extra_fields_survive_a_round_trip() {
         let written = json!({"Name": "web", "Task": {"Image": "a"}});
         let given = json!({
             "name": "web", "Labels": null, "Zeta": {"X": 1, "Y": 0},
             "Task": {"image": "a", "Init": false, "DNSConfig": {}, "Env": []}, "Alpha": [1],
         });
-        let extra = beyond(&given, &written);
+        let extra = extract(&given, &written);
         assert_eq!(
             extra,
             r#"{"Alpha":[1],"Task":{"DNSConfig":{},"Init":false},"Zeta":{"X":1}}"#
         );
         let mut shown = written.clone();
-        put_back(&mut shown, &extra);
+        restore(&mut shown, &extra);
         assert_eq!(shown["Task"]["Init"], false);
-        assert_eq!(beyond(&shown, &written), extra);
-        // What our fields say counts.
+        assert_eq!(extract(&shown, &written), extra);
+        // Fields from the protobuf message take precedence.
         let mut newer = json!({"Task": {"Init": true}});
-        put_back(&mut newer, &extra);
+        restore(&mut newer, &extra);
         assert_eq!(newer["Task"]["Init"], true);
-        assert_eq!(beyond(&written, &written), "");
+        assert_eq!(extract(&written, &written), "");
     }
 
     #[test]
-    fn empty_things_ask_nothing() {
+    fn empty_values_are_unset() {
         for value in [
             json!(null),
             json!([]),
             json!({"CredentialSpec": null, "NoNewPrivileges": false, "A": {"B": ""}}),
         ] {
-            assert!(asks_nothing(&value), "{value}");
+            assert!(is_unset(&value), "{value}");
         }
-        assert!(!asks_nothing(&json!({"A": [{}]})));
-        assert!(!asks_nothing(&json!(true)));
+        assert!(!is_unset(&json!({"A": [{}]})));
+        assert!(!is_unset(&json!(true)));
     }
 }

@@ -11,13 +11,13 @@ use swarm_proto::v1::{
     Meta, RemoveFileRequest, UpdateFileRequest,
 };
 
-use super::read::absent;
+use super::read::reject_if_set;
 use super::write;
-use crate::answer::{Refusal, Reply, empty, json, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, empty, json, ok};
+use crate::request::ApiRequest;
 use crate::fields::Fields;
 
-/// What clients send of either.
+/// The request body for a secret or a config.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Given {
@@ -34,7 +34,7 @@ struct Templating {
     name: String,
 }
 
-fn shown(id: &str, meta: Option<&Meta>, spec: Option<FileSpec>) -> Value {
+fn to_json(id: &str, meta: Option<&Meta>, spec: Option<FileSpec>) -> Value {
     let spec = spec.unwrap_or_default();
     let annotations = spec.annotations.unwrap_or_default();
     let templating =
@@ -47,11 +47,11 @@ fn shown(id: &str, meta: Option<&Meta>, spec: Option<FileSpec>) -> Value {
     write::head(id, meta).put("Spec", fields).into()
 }
 
-async fn spec(call: &mut Call) -> Result<FileSpec, Refusal> {
-    let given: Given = call.json().await?;
-    absent("a secret driver", &given.driver)?;
+async fn spec(req: &mut ApiRequest) -> Result<FileSpec, ApiError> {
+    let given: Given = req.json().await?;
+    reject_if_set("a secret driver", &given.driver)?;
     let data = BASE64_STANDARD.decode(&given.data);
-    let data = data.map_err(|error| Refusal::bad(format!("invalid Data: {error}")))?;
+    let data = data.map_err(|error| ApiError::bad_request(format!("invalid Data: {error}")))?;
     Ok(FileSpec {
         annotations: Some(Annotations {
             name: given.name,
@@ -69,8 +69,8 @@ macro_rules! nouns {
             use super::*;
 
             /// `ls`
-            pub async fn list(call: Call) -> Reply {
-                let filters = call.filters()?;
+            pub async fn list(req: ApiRequest) -> ApiResult {
+                let filters = req.filters()?;
                 filters.only(&["id", "label", "name", "names"])?;
                 let mut names = filters.owned("name");
                 names.extend(filters.owned("names"));
@@ -84,9 +84,9 @@ macro_rules! nouns {
                 };
                 let mut all: Vec<Value> = Vec::new();
                 loop {
-                    let page = call.api.control().$list(request.clone()).await?.into_inner();
+                    let page = req.api.control().$list(request.clone()).await?.into_inner();
                     let found = page.$many.into_iter();
-                    all.extend(found.map(|one| shown(&one.id, one.meta.as_ref(), one.spec)));
+                    all.extend(found.map(|one| to_json(&one.id, one.meta.as_ref(), one.spec)));
                     if page.next_page_token.is_empty() {
                         return ok(&all.into());
                     }
@@ -95,34 +95,35 @@ macro_rules! nouns {
             }
 
             /// `inspect`
-            pub async fn inspect(call: Call) -> Reply {
+            pub async fn inspect(req: ApiRequest) -> ApiResult {
                 let request = GetFileRequest {
-                    r#ref: call.variable("id").to_owned(),
+                    r#ref: req.variable("id").to_owned(),
                 };
-                let found = call.api.control().$get(request).await?.into_inner();
-                ok(&shown(&found.id, found.meta.as_ref(), found.spec))
+                let found = req.api.control().$get(request).await?.into_inner();
+                ok(&to_json(&found.id, found.meta.as_ref(), found.spec))
             }
 
             /// `create`
-            pub async fn create(mut call: Call) -> Reply {
-                let spec = Some(spec(&mut call).await?);
-                let made = call.api.control().$create(CreateFileRequest { spec }).await;
-                let made = made.map_err(Refusal::of_write)?.into_inner();
+            pub async fn create(mut req: ApiRequest) -> ApiResult {
+                let spec = Some(spec(&mut req).await?);
+                let made = req.api.control().$create(CreateFileRequest { spec }).await;
+                let made = made.map_err(ApiError::from_write_status)?.into_inner();
                 Ok(json(StatusCode::CREATED, &json!({"ID": made.id})))
             }
 
-            /// Only labels change, as with Docker: `swarm` has an update of what it holds.
-            pub async fn update(mut call: Call) -> Reply {
-                let version = call.query.number("version")?.unwrap_or_default();
-                let spec = spec(&mut call).await?;
-                let reference = call.variable("id").to_owned();
+            /// `update`. As in Docker, only labels can change; the `swarm` CLI can also update the
+            /// data.
+            pub async fn update(mut req: ApiRequest) -> ApiResult {
+                let version = req.query.number("version")?.unwrap_or_default();
+                let spec = spec(&mut req).await?;
+                let reference = req.variable("id").to_owned();
                 let request = GetFileRequest {
                     r#ref: reference.clone(),
                 };
-                let old = call.api.control().$get(request).await?.into_inner().spec;
+                let old = req.api.control().$get(request).await?.into_inner().spec;
                 let old = old.unwrap_or_default();
                 if spec.name() != old.name() {
-                    return Err(Refusal::bad(
+                    return Err(ApiError::bad_request(
                         "rpc error: code = InvalidArgument desc = only updates to Labels are allowed",
                     ));
                 }
@@ -132,18 +133,18 @@ macro_rules! nouns {
                     spec: Some(spec),
                     labels_only: true,
                 };
-                let changed = call.api.control().$update(request).await;
-                changed.map_err(Refusal::of_write)?;
+                let changed = req.api.control().$update(request).await;
+                changed.map_err(ApiError::from_write_status)?;
                 Ok(empty(StatusCode::OK))
             }
 
             /// `rm`
-            pub async fn remove(call: Call) -> Reply {
+            pub async fn remove(req: ApiRequest) -> ApiResult {
                 let request = RemoveFileRequest {
-                    r#ref: call.variable("id").to_owned(),
+                    r#ref: req.variable("id").to_owned(),
                 };
-                let removed = call.api.control().$remove(request).await;
-                removed.map_err(Refusal::of_write)?;
+                let removed = req.api.control().$remove(request).await;
+                removed.map_err(ApiError::from_write_status)?;
                 Ok(empty(StatusCode::NO_CONTENT))
             }
         }

@@ -1,7 +1,7 @@
-//! What clients send of services, in Docker's form. The case of keys does not matter, so those of irregular case
-//! (NanoCPUs, TTY) are found, too.
+//! Request bodies of Docker's service endpoints. Keys are case-insensitive, so irregular ones
+//! (NanoCPUs, TTY) also match.
 //!
-//! Fields that are only a [`Value`] are of features that this engine does not have: they are refused unless they are empty.
+//! Fields of type [`Value`] belong to unsupported features, and are rejected unless empty.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ macro_rules! inputs {
 }
 
 inputs! {
-    /// A service.
+    /// A service's spec.
     ServiceSpec {
         name: String,
         labels: BTreeMap<String, String>,
@@ -30,7 +30,7 @@ inputs! {
         networks: Vec<Attachment>,
         endpoint_spec: Option<EndpointSpec>,
     }
-    /// Its tasks.
+    /// The template of a service's tasks.
     TaskSpec {
         container_spec: Option<ContainerSpec>,
         plugin_spec: Value,
@@ -43,7 +43,7 @@ inputs! {
         force_update: u64,
         runtime: String,
     }
-    /// Their container.
+    /// A task's container settings.
     ContainerSpec {
         image: String,
         labels: BTreeMap<String, String>,
@@ -74,7 +74,7 @@ inputs! {
         ulimits: Vec<Ulimit>,
         oom_score_adj: i32,
     }
-    /// What its program may do.
+    /// A container's security settings.
     Privileges {
         credential_spec: Value,
         se_linux_context: Value,
@@ -82,18 +82,18 @@ inputs! {
         app_armor: Option<Profile>,
         no_new_privileges: bool,
     }
-    /// Of seccomp or AppArmor.
+    /// A seccomp or AppArmor profile.
     Profile {
         mode: String,
         profile: Value,
     }
-    /// A limit of each of its processes.
+    /// A process resource limit.
     Ulimit {
         name: String,
         soft: i64,
         hard: i64,
     }
-    /// A secret or a config.
+    /// A reference to a secret or a config.
     FileReference {
         file: FileTarget,
         runtime: Value,
@@ -102,14 +102,14 @@ inputs! {
         config_id: String,
         config_name: String,
     }
-    /// Where it is in the container.
+    /// The path, owner and mode of a secret or config in the container.
     FileTarget {
         name: String,
         uid: String,
         gid: String,
         mode: Option<u32>,
     }
-    /// Name servers of a container.
+    /// A container's DNS settings.
     DnsConfig {
         nameservers: Vec<String>,
         search: Vec<String>,
@@ -128,7 +128,7 @@ inputs! {
         tmpfs_options: Option<TmpfsOptions>,
         cluster_options: Value,
     }
-    /// Of a bind mount.
+    /// Options of a bind mount.
     BindOptions {
         propagation: String,
         non_recursive: bool,
@@ -136,20 +136,20 @@ inputs! {
         read_only_non_recursive: bool,
         read_only_force_recursive: bool,
     }
-    /// Of a volume.
+    /// Options of a volume mount.
     VolumeOptions {
         no_copy: bool,
         labels: BTreeMap<String, String>,
         subpath: String,
         driver_config: Option<Driver>,
     }
-    /// Of a tmpfs.
+    /// Options of a tmpfs mount.
     TmpfsOptions {
         size_bytes: i64,
         mode: u32,
         options: Value,
     }
-    /// A health check. Spans are nanoseconds.
+    /// A health check. Durations are in nanoseconds.
     Healthcheck {
         test: Vec<String>,
         interval: i64,
@@ -172,49 +172,49 @@ inputs! {
         pids: i64,
         generic_resources: Vec<GenericResource>,
     }
-    /// What nodes have for one task at a time.
+    /// A user-defined node resource that tasks reserve exclusively.
     GenericResource {
         named_resource_spec: Option<NamedResource>,
         discrete_resource_spec: Option<DiscreteResource>,
     }
-    /// One with a name.
+    /// A generic resource identified by name.
     NamedResource {
         kind: String,
         value: String,
     }
-    /// So many.
+    /// A number of units of a generic resource.
     DiscreteResource {
         kind: String,
         value: i64,
     }
-    /// When tasks are started again.
+    /// A task's restart policy.
     RestartPolicy {
         condition: String,
         delay: Option<i64>,
         max_attempts: u64,
         window: Option<i64>,
     }
-    /// Where tasks run.
+    /// Placement constraints and preferences.
     Placement {
         constraints: Vec<String>,
         preferences: Vec<Preference>,
         max_replicas: u64,
         platforms: Vec<Platform>,
     }
-    /// How tasks are spread.
+    /// A placement preference.
     Preference {
         spread: Option<Spread>,
     }
-    /// Over the values of a label.
+    /// A preference to spread tasks over the values of a label.
     Spread {
         spread_descriptor: String,
     }
-    /// Of an image.
+    /// An image's architecture and operating system.
     Platform {
         architecture: String,
         os: String,
     }
-    /// A network of the tasks.
+    /// A network attachment of a service's tasks.
     Attachment {
         target: String,
         aliases: Vec<String>,
@@ -225,25 +225,25 @@ inputs! {
         name: String,
         options: BTreeMap<String, String>,
     }
-    /// How many tasks.
+    /// The service mode. At most one field is set.
     Mode {
         replicated: Option<Replicated>,
         global: Option<Nothing>,
         replicated_job: Option<ReplicatedJob>,
         global_job: Option<Nothing>,
     }
-    /// So many that are to end well.
+    /// Settings of a replicated job.
     ReplicatedJob {
         max_concurrent: Option<u64>,
         total_completions: Option<u64>,
     }
-    /// So many.
+    /// Settings of a replicated service.
     Replicated {
         replicas: Option<u64>,
     }
-    /// No fields.
+    /// A mode without settings.
     Nothing {}
-    /// How tasks are replaced.
+    /// Settings of a rolling update or rollback.
     UpdateConfig {
         parallelism: u64,
         delay: i64,
@@ -252,7 +252,7 @@ inputs! {
         max_failure_ratio: f32,
         order: String,
     }
-    /// How the service is reached.
+    /// A service's endpoint mode and published ports.
     EndpointSpec {
         mode: String,
         ports: Vec<Port>,

@@ -1,7 +1,7 @@
 //! `docker service logs`: the output of tasks, wherever they run.
 //!
-//! Each node reads the logs of its own tasks, and all are asked at once. In the place of a log that is missing, or breaks
-//! off, is a line on standard error that says why.
+//! Each node reads the logs of its own tasks, and all nodes are queried concurrently. A missing or
+//! interrupted log is replaced by a line on stderr that gives the reason.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::ready;
@@ -22,35 +22,35 @@ use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
 use crate::Api;
-use crate::answer::{self, Answer, Refusal, Reply};
-use crate::call::{Call, Query};
+use crate::response::{self, ApiResponse, ApiError, ApiResult};
+use crate::request::{ApiRequest, Query};
 use crate::fields::{parse_time, time};
 use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
 use crate::nodes::local;
 
-/// For a node to begin with a log. Longer: so long everybody waits for one that hangs.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for a node to open a log. One hung node delays the whole output by this long.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a client wants to see of logs.
+/// The options of a logs request.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct LogQuery {
     stdout: bool,
     stderr: bool,
     timestamps: bool,
     details: bool,
-    /// As for one task.
+    /// The request for each task, without the task ID.
     pub request: LogsRequest,
 }
 
-impl Wanted {
-    /// As the query says.
+impl LogQuery {
+    /// Parses the options from a query.
     ///
     /// # Errors
-    /// A value makes no sense, or neither of the two streams is wanted.
-    pub fn of(query: &Query) -> Result<Self, Refusal> {
+    /// Fails if a value is invalid, or if neither stdout nor stderr is requested.
+    pub fn of(query: &Query) -> Result<Self, ApiError> {
         let (stdout, stderr) = (query.flag("stdout"), query.flag("stderr"));
         if !stdout && !stderr {
-            return Err(Refusal::bad(
+            return Err(ApiError::bad_request(
                 "Bad parameters: you must choose at least one stream",
             ));
         }
@@ -58,13 +58,13 @@ impl Wanted {
             "" | "all" => None,
             text => {
                 let number: i64 = text.parse().map_err(|_| {
-                    Refusal::bad("tail value must be a positive integer or \"all\"")
+                    ApiError::bad_request("tail value must be a positive integer or \"all\"")
                 })?;
-                // Docker takes a negative number for all.
+                // As in Docker, a negative number means all lines.
                 u64::try_from(number).ok()
             }
         };
-        let time = |name: &str| parse_time(query.get(name)).map_err(Refusal::bad);
+        let time = |name: &str| parse_time(query.get(name)).map_err(ApiError::bad_request);
         Ok(Self {
             stdout,
             stderr,
@@ -80,8 +80,8 @@ impl Wanted {
         })
     }
 
-    /// One line as the client wants it; `None` if it is of a stream that is not wanted. `details` are told before the
-    /// line, `framed` says whether there is a frame around it.
+    /// Formats one log line, prefixed with `details` if requested and framed if `framed` is set.
+    /// Returns `None` if the line's stream was not requested.
     #[must_use]
     pub fn written(&self, line: &LogLine, details: &str, framed: bool) -> Option<Bytes> {
         if !(if line.stderr {
@@ -113,7 +113,7 @@ impl Wanted {
     }
 }
 
-/// With all nine digits after the point, as Docker writes it here.
+/// Formats a line's timestamp with nine decimal places, as Docker does in logs.
 fn exact_time(line: &LogLine) -> String {
     let whole = line
         .timestamp
@@ -126,13 +126,13 @@ fn exact_time(line: &LogLine) -> String {
 type Lines = BoxStream<'static, (String, LogLine)>;
 
 /// `service logs`
-pub async fn of_service(call: Call) -> Reply {
-    let wanted = Wanted::of(&call.query)?;
-    let r#ref = call.variable("id").to_owned();
-    let mut control = call.api.control();
+pub async fn of_service(req: ApiRequest) -> ApiResult {
+    let wanted = LogQuery::of(&req.query)?;
+    let r#ref = req.variable("id").to_owned();
+    let mut control = req.api.control();
     let service = control.get_service(GetServiceRequest { r#ref }).await?;
     let service = service.into_inner();
-    let readers = Readers::new(&call.api);
+    let readers = Readers::new(&req.api);
     let request = wanted.request.clone();
     let lines = match request.follow {
         true => followed(readers, service.id, request).await?,
@@ -141,7 +141,7 @@ pub async fn of_service(call: Call) -> Reply {
                 services: vec![service.id],
                 ..ListTasksRequest::default()
             };
-            let tasks = call.api.tasks(tasks).await?.into_iter();
+            let tasks = req.api.tasks(tasks).await?.into_iter();
             let logs = tasks.map(move |task| readers.clone().shown(task, request.clone()));
             merged(logs.collect())
         }
@@ -153,36 +153,36 @@ pub async fn of_service(call: Call) -> Reply {
     ))
 }
 
-/// The same for one task.
-pub async fn of_task(call: Call) -> Reply {
-    let wanted = Wanted::of(&call.query)?;
-    let r#ref = call.variable("id").to_owned();
-    let mut control = call.api.control();
+/// `service logs` for one task.
+pub async fn of_task(req: ApiRequest) -> ApiResult {
+    let wanted = LogQuery::of(&req.query)?;
+    let r#ref = req.variable("id").to_owned();
+    let mut control = req.api.control();
     let task = control.get_task(GetTaskRequest { r#ref }).await?;
     let task = task.into_inner();
-    let readers = Readers::new(&call.api);
+    let readers = Readers::new(&req.api);
     let lines = readers.opened(&task, wanted.request.clone()).await?;
     let lines = lines.unwrap_or_else(|| stream::empty().boxed());
     Ok(written(wanted, task.spec.as_deref(), lines))
 }
 
-fn written(wanted: Wanted, spec: Option<&TaskSpec>, lines: Lines) -> Answer {
+fn written(wanted: LogQuery, spec: Option<&TaskSpec>, lines: Lines) -> ApiResponse {
     let container = spec.and_then(|spec| spec.container.as_ref());
     let framed = !container.is_some_and(|container| container.tty);
     let pieces =
         lines.filter_map(move |(details, line)| ready(wanted.written(&line, &details, framed)));
-    answer::stream(if framed { MULTIPLEXED } else { RAW }, pieces)
+    response::stream(if framed { MULTIPLEXED } else { RAW }, pieces)
 }
 
-/// Reads logs at their nodes: those of one node on one connection. Clones share it.
+/// Reads logs from nodes over one connection per node. Clones share the connections.
 #[derive(Clone)]
 struct Readers {
     api: Arc<Api>,
     nodes: Arc<Mutex<HashMap<String, Arc<OnceCell<Reader>>>>>,
 }
 
-/// A node, or why it cannot be asked.
-type Reader = Result<NodeLocalClient<Connection>, Refusal>;
+/// A client for a node, or the error from connecting to it.
+type Reader = Result<NodeLocalClient<Connection>, ApiError>;
 
 impl Readers {
     fn new(api: &Arc<Api>) -> Self {
@@ -196,14 +196,14 @@ impl Readers {
         connected.await.clone()
     }
 
-    /// The log of a task; `None` if it has never run, or its log is gone.
-    async fn opened(&self, task: &Task, request: LogsRequest) -> Result<Option<Lines>, Refusal> {
+    /// Opens a task's log. Returns `None` if the task has never run or its log is gone.
+    async fn opened(&self, task: &Task, request: LogsRequest) -> Result<Option<Lines>, ApiError> {
         if task.node_id.is_empty() {
             return Ok(None);
         }
         let driver = task.spec.as_ref().and_then(|spec| spec.log_driver.as_ref());
         if driver.is_some_and(|driver| driver.name == "none") {
-            return Err(Refusal::unsupported(
+            return Err(ApiError::unsupported(
                 "configured logging driver does not support reading",
             ));
         }
@@ -211,10 +211,10 @@ impl Readers {
             task: task.id.clone(),
             ..request
         };
-        let opening = async { Ok::<_, Refusal>(self.of(&task.node_id).await?.logs(request).await) };
-        let opened = tokio::time::timeout(OPEN_WITHIN, opening).await;
-        let silent = |_| Refusal::from(Status::unavailable("its node does not answer in time"));
-        let lines = match opened.map_err(silent)?? {
+        let opening = async { Ok::<_, ApiError>(self.of(&task.node_id).await?.logs(request).await) };
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
+        let timed_out = |_| ApiError::from(Status::unavailable("its node did not respond in time"));
+        let lines = match opened.map_err(timed_out)?? {
             Ok(lines) => lines.into_inner(),
             Err(status) if matches!(status.code(), Code::NotFound | Code::FailedPrecondition) => {
                 return Ok(None);
@@ -226,9 +226,9 @@ impl Readers {
             let lines = match lines {
                 Ok(lines) => lines.lines,
                 Err(status) => {
-                    tracing::debug!(%status, task = task.id, "a log breaks off");
+                    tracing::debug!(%status, task = task.id, "a task's log stream was interrupted");
                     vec![remark(
-                        "the log breaks off here: the connection to its node has ended",
+                        "log interrupted: the connection to its node has ended",
                     )]
                 }
             };
@@ -238,12 +238,12 @@ impl Readers {
         Ok(Some(lines.boxed()))
     }
 
-    /// The same, with a line that says why if it cannot be had. It is asked for when it is read.
+    /// Opens a task's log lazily, on first read. An error becomes a line that gives the reason.
     fn shown(self, task: Task, request: LogsRequest) -> Lines {
         let opening = async move {
             let lines = self.opened(&task, request).await;
-            lines.unwrap_or_else(|refusal| {
-                let line = remark(&format!("the log is missing: {}", refusal.message));
+            lines.unwrap_or_else(|error| {
+                let line = remark(&format!("the log is missing: {}", error.message));
                 Some(stream::iter([(details(&task), line)]).boxed())
             })
         };
@@ -252,7 +252,7 @@ impl Readers {
     }
 }
 
-/// What is said about a log, between its lines.
+/// Builds a stderr line with a message about the log itself.
 fn remark(text: &str) -> LogLine {
     let now = jiff::Timestamp::now();
     LogLine {
@@ -265,28 +265,28 @@ fn remark(text: &str) -> LogLine {
     }
 }
 
-/// The logs of a service's tasks, also of those to come.
+/// Follows the logs of a service's current and future tasks.
 async fn followed(
     readers: Readers,
     service: String,
     request: LogsRequest,
-) -> Result<Lines, Refusal> {
-    let asked = WatchRequest {
+) -> Result<Lines, ApiError> {
+    let watch_request = WatchRequest {
         kinds: vec![ObjectKind::Task.into()],
         service_ids: vec![service],
         ..WatchRequest::default()
     };
     let api = Arc::clone(&readers.api);
-    let watch = api.control().watch(asked.clone()).await?.into_inner();
+    let watch = api.control().watch(watch_request.clone()).await?.into_inner();
     let changes = stream::unfold(watch, move |mut watch| {
-        let (api, asked) = (Arc::clone(&api), asked.clone());
+        let (api, watch_request) = (Arc::clone(&api), watch_request.clone());
         async move {
             loop {
                 match watch.message().await {
                     Ok(message) => return Some((message?.events, watch)),
-                    // The client has not read for long. All tasks are told once more.
+                    // The client lagged. Restart the watch, which resends all tasks.
                     Err(status) if status.code() == Code::Aborted => {
-                        watch = api.control().watch(asked.clone()).await.ok()?.into_inner();
+                        watch = api.control().watch(watch_request.clone()).await.ok()?.into_inner();
                     }
                     Err(_) => return None,
                 }
@@ -304,7 +304,8 @@ async fn followed(
         let new = task.filter(|task| has_run(task) && known.insert(task.id.clone()));
         ready(new.map(|task| match there {
             true => readers.clone().shown(task, request.clone()),
-            // All of it; and what was true of its node before need not be now.
+            // Read a new task's log from the start, on a new connection: a cached connection error
+            // may be stale.
             false => Readers::new(&readers.api).shown(
                 task,
                 LogsRequest {
@@ -318,7 +319,7 @@ async fn followed(
     Ok(logs.flatten_unordered(None).boxed())
 }
 
-/// What clients resolve to "web.1.<task>@<node>".
+/// Formats the details that clients resolve to `web.1.<task>@<node>`.
 fn details(task: &Task) -> String {
     format!(
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
@@ -326,26 +327,26 @@ fn details(task: &Task) -> String {
     )
 }
 
-/// Logs that end, as one in the order of time. All are opened at once.
+/// Merges finite logs in timestamp order. All are opened concurrently.
 fn merged(logs: Vec<Lines>) -> Lines {
     let opening = async move {
         let begun = join_all(logs.into_iter().map(StreamExt::into_future)).await;
         let mut next = BTreeMap::new();
         for (log, (line, rest)) in begun.into_iter().enumerate() {
-            next.extend(line.map(|line| (turn(&line.1, log), (line, rest))));
+            next.extend(line.map(|line| (sort_key(&line.1, log), (line, rest))));
         }
         stream::unfold(next, async |mut next| {
             let ((_, log), (line, rest)) = next.pop_first()?;
             let (after, rest) = rest.into_future().await;
-            next.extend(after.map(|line| (turn(&line.1, log), (line, rest))));
+            next.extend(after.map(|line| (sort_key(&line.1, log), (line, rest))));
             Some((line, next))
         })
     };
     stream::once(opening).flatten().boxed()
 }
 
-/// When it is the turn of a line, of which log.
-fn turn(line: &LogLine, log: usize) -> ((i64, i32), usize) {
+/// Returns a line's sort key: its timestamp, then the index of its log.
+fn sort_key(line: &LogLine, log: usize) -> ((i64, i32), usize) {
     let at = line.timestamp.unwrap_or_default();
     ((at.seconds, at.nanos), log)
 }
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_of_several_tasks_are_in_the_order_of_time() {
+    async fn lines_of_several_tasks_are_merged_by_time() {
         let logs = vec![
             stream::iter([line(1, "a"), line(4, "d")]).boxed(),
             stream::iter([line(2, "b"), line(3, "c"), line(5, "e")]).boxed(),
@@ -375,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_its_time_and_details_before_it() {
-        let wanted = |query: &str| Wanted::of(&Query::parse(query));
+    fn timestamps_and_details_prefix_a_line() {
+        let wanted = |query: &str| LogQuery::of(&Query::parse(query));
         let written = |query: &str, text, framed| {
             let (details, line) = line(0, text);
             let written = wanted(query).unwrap().written(&line, &details, framed);

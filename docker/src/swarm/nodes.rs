@@ -11,12 +11,12 @@ use swarm_proto::v1::{
 };
 
 use super::{availability, write};
-use crate::answer::{Refusal, Reply, empty, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::request::ApiRequest;
 use crate::fields::Fields;
 use crate::node::warnings::log_drivers;
 
-/// "worker", "manager"
+/// Returns Docker's name for a node role.
 #[must_use]
 pub fn role_word(role: NodeRole) -> &'static str {
     match role {
@@ -25,7 +25,7 @@ pub fn role_word(role: NodeRole) -> &'static str {
     }
 }
 
-/// "active", "pause", "drain"
+/// Returns Docker's name for a node availability.
 #[must_use]
 pub fn availability_word(availability: NodeAvailability) -> &'static str {
     match availability {
@@ -35,7 +35,7 @@ pub fn availability_word(availability: NodeAvailability) -> &'static str {
     }
 }
 
-/// "ready", "down", "unknown", "disconnected"
+/// Returns Docker's name for a node state.
 #[must_use]
 pub fn state_word(state: NodeState) -> &'static str {
     match state {
@@ -46,8 +46,8 @@ pub fn state_word(state: NodeState) -> &'static str {
     }
 }
 
-/// A node of this cluster.
-fn shown(node: &Node, cluster: &Cluster) -> Value {
+/// Converts a node to Docker's JSON.
+fn to_json(node: &Node, cluster: &Cluster) -> Value {
     let spec = node.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
     let description = node.description.clone().unwrap_or_default();
@@ -120,19 +120,19 @@ fn shown(node: &Node, cluster: &Cluster) -> Value {
 }
 
 /// `node ls`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["name", "id", "label", "node.label", "role", "membership"])?;
     let role = |text: &String| match text.as_str() {
         "worker" => Ok(NodeRole::Worker.into()),
         "manager" => Ok(NodeRole::Manager.into()),
-        _ => Err(Refusal::bad(format!("Invalid role filter: '{text}'"))),
+        _ => Err(ApiError::bad_request(format!("Invalid role filter: '{text}'"))),
     };
     let roles: Result<_, _> = filters.of("role").iter().map(role).collect();
     if let Some(text) = (filters.of("membership").iter())
         .find(|text| !matches!(text.as_str(), "accepted" | "pending"))
     {
-        return Err(Refusal::bad(format!("Invalid membership filter: '{text}'")));
+        return Err(ApiError::bad_request(format!("Invalid membership filter: '{text}'")));
     }
     let request = ListNodesRequest {
         filters: Some(Common {
@@ -144,23 +144,23 @@ pub async fn list(call: Call) -> Reply {
         node_labels: filters.owned("node.label"),
         ..ListNodesRequest::default()
     };
-    let mut nodes = call.api.nodes(request).await?;
-    // Every node of ours is accepted: who is not has no certificate.
+    let mut nodes = req.api.nodes(request).await?;
+    // Every node is accepted: a node that was not accepted has no certificate.
     if !filters.any("membership", |text| text == "accepted") {
         nodes.clear();
     }
-    let cluster = call.api.control().get_cluster(GetClusterRequest {}).await?;
-    let nodes = nodes.iter().map(|node| shown(node, cluster.get_ref()));
+    let cluster = req.api.control().get_cluster(GetClusterRequest {}).await?;
+    let nodes = nodes.iter().map(|node| to_json(node, cluster.get_ref()));
     ok(&nodes.collect())
 }
 
 /// `node inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let r#ref = call.variable("id").to_owned();
-    let mut control = call.api.control();
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let r#ref = req.variable("id").to_owned();
+    let mut control = req.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
     let cluster = control.get_cluster(GetClusterRequest {}).await?;
-    ok(&shown(node.get_ref(), cluster.get_ref()))
+    ok(&to_json(node.get_ref(), cluster.get_ref()))
 }
 
 #[derive(Default, Deserialize)]
@@ -173,26 +173,26 @@ struct Spec {
 }
 
 /// `node update`, `promote` and `demote`
-pub async fn update(mut call: Call) -> Reply {
-    let given: Spec = call.json().await?;
-    let version = call.query.object_version("node")?;
+pub async fn update(mut req: ApiRequest) -> ApiResult {
+    let given: Spec = req.json().await?;
+    let version = req.query.object_version("node")?;
     let role = match given.role.to_ascii_lowercase().as_str() {
         "worker" => NodeRole::Worker,
         "manager" => NodeRole::Manager,
-        _ => return Err(Refusal::bad(format!("invalid Role: {:?}", given.role))),
+        _ => return Err(ApiError::bad_request(format!("invalid Role: {:?}", given.role))),
     };
     if given.availability.is_empty() {
-        return Err(Refusal::bad("invalid Availability: \"\""));
+        return Err(ApiError::bad_request("invalid Availability: \"\""));
     }
-    let r#ref = call.variable("id").to_owned();
-    let mut control = call.api.control();
+    let r#ref = req.variable("id").to_owned();
+    let mut control = req.api.control();
     let node = control.get_node(GetNodeRequest { r#ref }).await?;
     let node = node.into_inner();
     let (old, availability) = (
         node.spec.unwrap_or_default(),
         availability(&given.availability)?,
     );
-    // Who says "drain" once more, and nothing else, means at once.
+    // Repeating "drain" without a label change turns a rolling drain into an immediate one.
     let is_about_labels = old.annotations.clone().unwrap_or_default().labels != given.labels;
     let request = UpdateNodeRequest {
         node_id: node.id,
@@ -210,16 +210,16 @@ pub async fn update(mut call: Call) -> Reply {
             excused_until: old.excused_until,
         }),
     };
-    (control.update_node(request).await).map_err(Refusal::of_write)?;
+    (control.update_node(request).await).map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
 }
 
 /// `node rm`
-pub async fn remove(call: Call) -> Reply {
+pub async fn remove(req: ApiRequest) -> ApiResult {
     let request = RemoveNodeRequest {
-        r#ref: call.variable("id").to_owned(),
-        force: call.query.flag("force"),
+        r#ref: req.variable("id").to_owned(),
+        force: req.query.flag("force"),
     };
-    (call.api.control().remove_node(request).await).map_err(Refusal::of_write)?;
+    (req.api.control().remove_node(request).await).map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
 }

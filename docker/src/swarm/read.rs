@@ -1,7 +1,7 @@
-//! Service specs from Docker's JSON into ours. Pure.
+//! Converts service specs from Docker's JSON to protobuf. Pure.
 //!
-//! Says only what the managers cannot: names of enumerations, and features that our messages have no field for.
-//! All else is checked by them, as for everybody.
+//! Validates only what the managers cannot see: enum names, and features that the protobuf messages
+//! have no field for. The managers validate the rest, as for any client.
 
 use std::collections::BTreeMap;
 
@@ -19,25 +19,25 @@ use super::input::{
     UpdateConfig, VolumeOptions,
 };
 use super::{extra, write};
-use crate::answer::Refusal;
-use crate::call::read;
+use crate::response::ApiError;
+use crate::request::read;
 use crate::fields::span;
 
-/// A service spec, and in `docker_extra` what our messages have no field for.
+/// Converts a service spec. Fields without a protobuf equivalent go into `docker_extra`.
 ///
 /// # Errors
-/// Something has the wrong type, or is a feature that this engine does not have.
-pub fn service_spec(mut given: Value) -> Result<v1::ServiceSpec, Refusal> {
+/// Fails if a field has the wrong type or requests an unsupported feature.
+pub fn service_spec(mut given: Value) -> Result<v1::ServiceSpec, ApiError> {
     let mut spec = converted(read(given.clone())?)?;
-    // The old place of a service's networks: they are stored with the tasks'.
+    // The deprecated top-level `Networks` is stored in the task template instead.
     if let Some(given) = given.as_object_mut() {
         given.retain(|key, _| !key.eq_ignore_ascii_case("Networks"));
     }
-    spec.docker_extra = extra::beyond(&given, &write::service_spec(&spec));
+    spec.docker_extra = extra::extract(&given, &write::service_spec(&spec));
     Ok(spec)
 }
 
-fn converted(spec: ServiceSpec) -> Result<v1::ServiceSpec, Refusal> {
+fn converted(spec: ServiceSpec) -> Result<v1::ServiceSpec, ApiError> {
     let mut template = spec.task_template;
     if template.networks.is_empty() {
         template.networks = spec.networks;
@@ -57,30 +57,30 @@ fn converted(spec: ServiceSpec) -> Result<v1::ServiceSpec, Refusal> {
     })
 }
 
-/// Refuses a feature by its name, unless nothing is asked of it.
+/// Rejects an unsupported feature by name, unless `value` is unset.
 ///
 /// # Errors
-/// Something is asked of it.
-pub fn absent(feature: &str, value: &Value) -> Result<(), Refusal> {
-    if extra::asks_nothing(value) {
+/// Fails with 501 if `value` is set.
+pub fn reject_if_set(feature: &str, value: &Value) -> Result<(), ApiError> {
+    if extra::is_unset(value) {
         return Ok(());
     }
-    Err(Refusal::unsupported(format!(
+    Err(ApiError::unsupported(format!(
         "{feature} is not supported by this engine"
     )))
 }
 
-/// One of the words that a field may have; an empty one is the first.
-fn word<T: Copy>(what: &str, given: &str, words: &[(&str, T)]) -> Result<T, Refusal> {
+/// Parses an enum value by name. An empty string selects the first entry.
+fn word<T: Copy>(what: &str, given: &str, words: &[(&str, T)]) -> Result<T, ApiError> {
     let found = words.iter().find(|(word, _)| *word == given);
     match (found, given) {
         (Some((_, value)), _) => Ok(*value),
         (None, "") => Ok(words[0].1),
-        (None, _) => Err(Refusal::bad(format!("invalid {what}: {given:?}"))),
+        (None, _) => Err(ApiError::bad_request(format!("invalid {what}: {given:?}"))),
     }
 }
 
-fn mode(mode: Mode) -> Result<v1::ServiceMode, Refusal> {
+fn mode(mode: Mode) -> Result<v1::ServiceMode, ApiError> {
     let modes = [
         mode.replicated.is_some(),
         mode.global.is_some(),
@@ -88,7 +88,7 @@ fn mode(mode: Mode) -> Result<v1::ServiceMode, Refusal> {
         mode.global_job.is_some(),
     ];
     if modes.iter().filter(|given| **given).count() > 1 {
-        return Err(Refusal::bad("must specify only one service mode"));
+        return Err(ApiError::bad_request("must specify only one service mode"));
     }
     let mode = match (mode.global, mode.replicated_job, mode.global_job) {
         (Some(_), ..) => service_mode::Mode::Global(GlobalMode {}),
@@ -105,17 +105,17 @@ fn mode(mode: Mode) -> Result<v1::ServiceMode, Refusal> {
     Ok(v1::ServiceMode { mode: Some(mode) })
 }
 
-fn task_spec(task: TaskSpec) -> Result<v1::TaskSpec, Refusal> {
-    absent("a service of a plugin", &task.plugin_spec)?;
-    absent("NetworkAttachmentSpec", &task.network_attachment_spec)?;
+fn task_spec(task: TaskSpec) -> Result<v1::TaskSpec, ApiError> {
+    reject_if_set("a plugin service", &task.plugin_spec)?;
+    reject_if_set("NetworkAttachmentSpec", &task.network_attachment_spec)?;
     word("runtime", &task.runtime, &[("container", ())])?;
     let container = task
         .container_spec
-        .ok_or_else(|| Refusal::bad("mismatched Runtime and *Spec fields"))?;
+        .ok_or_else(|| ApiError::bad_request("mismatched Runtime and *Spec fields"))?;
     let generic_resources = task.resources.as_ref().map(generic).transpose()?;
     let mut host = host_options(&container, task.resources.as_ref())?;
     let mut networks: Vec<_> = task.networks.into_iter().map(attachment).collect();
-    // Clients name the nodes' own network by its ID, too.
+    // Clients also refer to the host network by its ID.
     let is_host = |network: &v1::NetworkAttachmentConfig| {
         network.target == "host" || network.target == docker_id("host")
     };
@@ -140,21 +140,21 @@ fn task_spec(task: TaskSpec) -> Result<v1::TaskSpec, Refusal> {
     })
 }
 
-/// What it has of its node beyond what every container gets.
+/// Converts the security options, ulimits, sysctls and swap settings.
 fn host_options(
     spec: &ContainerSpec,
     resources: Option<&Requirements>,
-) -> Result<v1::HostOptions, Refusal> {
+) -> Result<v1::HostOptions, ApiError> {
     let privileges = spec.privileges.as_ref();
     let mut security_options = Vec::new();
     if let Some(privileges) = privileges {
-        absent("CredentialSpec", &privileges.credential_spec)?;
-        // Switched off is what it is.
+        reject_if_set("CredentialSpec", &privileges.credential_spec)?;
+        // Accept `Disable`, since SELinux labelling is never applied.
         let mut context = privileges.se_linux_context.clone();
         if let Some(context) = context.as_object_mut() {
             context.retain(|key, _| !key.eq_ignore_ascii_case("Disable"));
         }
-        absent("SELinuxContext", &context)?;
+        reject_if_set("SELinuxContext", &context)?;
         if privileges.no_new_privileges {
             security_options.push("no-new-privileges".to_owned());
         }
@@ -167,7 +167,7 @@ fn host_options(
                 "" | "default" => {}
                 "unconfined" | "disabled" => security_options.push(format!("{name}=unconfined")),
                 other => {
-                    return Err(Refusal::unsupported(format!(
+                    return Err(ApiError::unsupported(format!(
                         "{name} profile mode {other:?} is not supported by this engine: use default or unconfined"
                     )));
                 }
@@ -196,10 +196,10 @@ fn host_options(
     })
 }
 
-fn container_spec(spec: ContainerSpec) -> Result<v1::ContainerSpec, Refusal> {
-    absent("OpenStdin of a service", &spec.open_stdin)?;
+fn container_spec(spec: ContainerSpec) -> Result<v1::ContainerSpec, ApiError> {
+    reject_if_set("OpenStdin of a service", &spec.open_stdin)?;
     if !matches!(spec.isolation.as_str(), "" | "default") {
-        return Err(Refusal::unsupported(format!(
+        return Err(ApiError::unsupported(format!(
             "isolation {:?} is not supported on Linux",
             spec.isolation
         )));
@@ -235,17 +235,17 @@ fn container_spec(spec: ContainerSpec) -> Result<v1::ContainerSpec, Refusal> {
     })
 }
 
-fn references(given: Vec<FileReference>) -> Result<Vec<v1::FileReference>, Refusal> {
+fn references(given: Vec<FileReference>) -> Result<Vec<v1::FileReference>, ApiError> {
     let number = |what: &str, text: &str| match text {
         "" => Ok(0),
         text => text
             .parse()
-            .map_err(|_| Refusal::bad(format!("invalid {what} {text:?}: it must be a number"))),
+            .map_err(|_| ApiError::bad_request(format!("invalid {what} {text:?}: it must be a number"))),
     };
     let reference = |one: FileReference| {
-        absent("a config for the engine", &one.runtime)?;
+        reject_if_set("a runtime config", &one.runtime)?;
         Ok(v1::FileReference {
-            // Of both there is one.
+            // Only one of the secret and config fields is set.
             id: one.secret_id + &one.config_id,
             name: one.secret_name + &one.config_name,
             target: one.file.name,
@@ -257,23 +257,23 @@ fn references(given: Vec<FileReference>) -> Result<Vec<v1::FileReference>, Refus
     given.into_iter().map(reference).collect()
 }
 
-/// "1.2.3.4 a b" is "a:1.2.3.4" and "b:1.2.3.4".
+/// Converts the hosts entry "1.2.3.4 a b" to "a:1.2.3.4" and "b:1.2.3.4".
 fn host(line: &str) -> Vec<String> {
     let mut words = line.split_whitespace();
     let address = words.next().unwrap_or_default();
     let names: Vec<String> = words.map(|name| format!("{name}:{address}")).collect();
     if names.is_empty() {
-        // As it is: the managers say what is wrong with it.
+        // Pass it on unchanged, so that the managers report the error.
         return vec![line.to_owned()];
     }
     names
 }
 
-/// A mount, of a task or of a person's container.
+/// Converts a mount of a task or a standalone container.
 ///
 /// # Errors
-/// It is of no kind that there is, or has options that this engine does not have.
-pub fn mount(mount: &Mount) -> Result<v1::Mount, Refusal> {
+/// Fails if the mount type is unknown or an option is unsupported.
+pub fn mount(mount: &Mount) -> Result<v1::Mount, ApiError> {
     let kind = word(
         "mount type",
         &mount.r#type,
@@ -287,8 +287,8 @@ pub fn mount(mount: &Mount) -> Result<v1::Mount, Refusal> {
     let (no_bind, no_volume) = (BindOptions::default(), VolumeOptions::default());
     let no_tmpfs = TmpfsOptions::default();
     let volume = mount.volume_options.as_ref().unwrap_or(&no_volume);
-    absent(&at("ImageOptions"), &mount.image_options)?;
-    absent(&at("ClusterOptions"), &mount.cluster_options)?;
+    reject_if_set(&at("ImageOptions"), &mount.image_options)?;
+    reject_if_set(&at("ClusterOptions"), &mount.cluster_options)?;
     let bind = mount.bind_options.as_ref().unwrap_or(&no_bind);
     let recursive = match bind {
         bind if bind.non_recursive => "disabled",
@@ -297,7 +297,7 @@ pub fn mount(mount: &Mount) -> Result<v1::Mount, Refusal> {
         _ => "",
     };
     let tmpfs = mount.tmpfs_options.as_ref().unwrap_or(&no_tmpfs);
-    absent(&at("TmpfsOptions.Options"), &tmpfs.options)?;
+    reject_if_set(&at("TmpfsOptions.Options"), &tmpfs.options)?;
     Ok(v1::Mount {
         r#type: kind.into(),
         bind_propagation: bind.propagation.clone(),
@@ -318,11 +318,11 @@ pub fn mount(mount: &Mount) -> Result<v1::Mount, Refusal> {
     })
 }
 
-/// A health check.
+/// Converts a health check.
 ///
 /// # Errors
-/// A number is negative.
-pub fn healthcheck(check: Healthcheck) -> Result<v1::HealthConfig, Refusal> {
+/// Fails if the retry count is negative, or if a non-zero duration is below 1 ms.
+pub fn healthcheck(check: Healthcheck) -> Result<v1::HealthConfig, ApiError> {
     for (what, nanos) in [
         ("Interval", check.interval),
         ("Timeout", check.timeout),
@@ -330,14 +330,14 @@ pub fn healthcheck(check: Healthcheck) -> Result<v1::HealthConfig, Refusal> {
         ("StartInterval", check.start_interval),
     ] {
         if nanos != 0 && nanos < 1_000_000 {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "{what} in Healthcheck cannot be less than 1ms"
             )));
         }
     }
     let given = |nanos: i64| (nanos != 0).then(|| span(nanos));
     let retries = u32::try_from(check.retries)
-        .map_err(|_| Refusal::bad("Healthcheck.Retries cannot be negative"))?;
+        .map_err(|_| ApiError::bad_request("Healthcheck.Retries cannot be negative"))?;
     Ok(v1::HealthConfig {
         test: check.test,
         interval: given(check.interval),
@@ -361,8 +361,8 @@ fn requirements(requirements: &Requirements) -> v1::ResourceRequirements {
     }
 }
 
-/// How many it reserves of what nodes have for one task at a time.
-fn generic(requirements: &Requirements) -> Result<BTreeMap<String, u64>, Refusal> {
+/// Returns the reserved generic resources, as counts by kind.
+fn generic(requirements: &Requirements) -> Result<BTreeMap<String, u64>, ApiError> {
     let wanted = (requirements.reservations.iter()).flat_map(|part| &part.generic_resources);
     let mut counts = BTreeMap::new();
     for one in wanted {
@@ -371,7 +371,7 @@ fn generic(requirements: &Requirements) -> Result<BTreeMap<String, u64>, Refusal
                 .named_resource_spec
                 .as_ref()
                 .map_or("", |named| &named.kind);
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "invalid generic-resource request `{kind}`, Named Generic Resources is not supported for service create or update"
             )));
         };
@@ -381,7 +381,7 @@ fn generic(requirements: &Requirements) -> Result<BTreeMap<String, u64>, Refusal
     Ok(counts)
 }
 
-fn restart_policy(policy: RestartPolicy) -> Result<v1::RestartPolicy, Refusal> {
+fn restart_policy(policy: RestartPolicy) -> Result<v1::RestartPolicy, ApiError> {
     let condition = word(
         "RestartCondition",
         &policy.condition,
@@ -431,7 +431,7 @@ fn attachment(attachment: Attachment) -> v1::NetworkAttachmentConfig {
     }
 }
 
-fn update_config(config: UpdateConfig) -> Result<v1::UpdateConfig, Refusal> {
+fn update_config(config: UpdateConfig) -> Result<v1::UpdateConfig, ApiError> {
     let given = |nanos: i64| -> Option<Duration> { (nanos != 0).then(|| span(nanos)) };
     let failure_action = word(
         "update failure action",
@@ -460,7 +460,7 @@ fn update_config(config: UpdateConfig) -> Result<v1::UpdateConfig, Refusal> {
     })
 }
 
-fn endpoint_spec(spec: EndpointSpec) -> Result<v1::EndpointSpec, Refusal> {
+fn endpoint_spec(spec: EndpointSpec) -> Result<v1::EndpointSpec, ApiError> {
     let mode = word(
         "resolution mode",
         &spec.mode,
@@ -473,7 +473,7 @@ fn endpoint_spec(spec: EndpointSpec) -> Result<v1::EndpointSpec, Refusal> {
     })
 }
 
-fn port(port: Port) -> Result<v1::PortConfig, Refusal> {
+fn port(port: Port) -> Result<v1::PortConfig, ApiError> {
     let protocol = word(
         "protocol",
         &port.protocol.to_ascii_lowercase(),

@@ -10,18 +10,18 @@ use swarm_proto::v1::{
 use tonic::{Code, Status};
 
 use super::{read, registry_auth, write};
-use crate::answer::{Refusal, Reply, empty, json, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, empty, json, ok};
+use crate::request::ApiRequest;
 
-/// The feature level since which managers store what only Docker's clients say of a service.
-const KEEPS_EXTRA: u32 = 3;
+/// First feature level at which managers store `docker_extra` in a service spec.
+const DOCKER_EXTRA_LEVEL: u32 = 3;
 
 /// `service ls`
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&["name", "id", "label", "mode", "runtime"])?;
     let modes = filters.of("mode");
-    // Of other modes there are none.
+    // Unknown modes match no service.
     let known: Vec<String> = (modes.iter())
         .filter(|mode| {
             let known = ["replicated", "global", "replicated-job", "global-job"];
@@ -37,10 +37,10 @@ pub async fn list(call: Call) -> Reply {
             labels: filters.owned("label"),
         }),
         modes: known,
-        with_status: call.query.flag("status"),
+        with_status: req.query.flag("status"),
         ..ListServicesRequest::default()
     };
-    let mut services = call.api.services(request).await?;
+    let mut services = req.api.services(request).await?;
     if nothing || !filters.any("runtime", |runtime| runtime == "container") {
         services.clear();
     }
@@ -48,30 +48,30 @@ pub async fn list(call: Call) -> Reply {
 }
 
 /// `service inspect`
-pub async fn inspect(call: Call) -> Reply {
-    let r#ref = call.variable("id").to_owned();
-    let service = call
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let r#ref = req.variable("id").to_owned();
+    let service = req
         .api
         .control()
         .get_service(GetServiceRequest { r#ref })
         .await?;
     let mut service = service.into_inner();
-    if call.query.flag("insertDefaults") {
+    if req.query.flag("insertDefaults") {
         service = write::with_defaults(service);
     }
     ok(&write::service(&service))
 }
 
-/// The spec that a client sends, with the credentials beside it.
-async fn spec(call: &mut Call) -> Result<ServiceSpec, Refusal> {
-    let mut spec = read::service_spec(call.value().await?)?;
-    let auth = registry_auth(&call.headers)?;
+/// Reads the spec from the request and attaches the registry credentials.
+async fn spec(req: &mut ApiRequest) -> Result<ServiceSpec, ApiError> {
+    let mut spec = read::service_spec(req.value().await?)?;
+    let auth = registry_auth(&req.headers)?;
     if let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) {
         container.pull_auth = auth;
     }
     if !spec.docker_extra.is_empty() {
-        let info = call.api.local().info(InfoRequest {}).await?.into_inner();
-        if info.feature_level < KEEPS_EXTRA {
+        let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+        if info.feature_level < DOCKER_EXTRA_LEVEL {
             spec.docker_extra.clear();
         }
     }
@@ -83,33 +83,34 @@ fn networks_of(spec: &ServiceSpec) -> Vec<String> {
     networks.map(|network| network.target.clone()).collect()
 }
 
-/// Why a spec with these networks was not written. One that the managers miss may be a bridge of this node.
-async fn not_written(call: &Call, networks: &[String], status: Status) -> Refusal {
+/// Converts the error of a failed spec write. A network that the managers cannot find may be a
+/// local bridge, which gets Docker's specific error.
+async fn write_error(req: &ApiRequest, networks: &[String], status: Status) -> ApiError {
     let is_missing = |network: &&String| {
         status.code() == Code::NotFound && status.message().contains(network.as_str())
     };
     if let Some(missing) = networks.iter().find(is_missing)
-        && let Some(own) = call.api.containers()
-        && let Ok(bridge) = own.network(missing).await
+        && let Some(handle) = req.api.containers()
+        && let Ok(bridge) = handle.network(missing).await
     {
         let text = format!(
             "The network {} cannot be used with services. Only networks scoped to the swarm can be used, \
              such as those created with the overlay driver.",
             bridge.network.name
         );
-        return Refusal::new(StatusCode::FORBIDDEN, text);
+        return ApiError::new(StatusCode::FORBIDDEN, text);
     }
-    Refusal::of_write(status)
+    ApiError::from_write_status(status)
 }
 
 /// `service create`
-pub async fn create(mut call: Call) -> Reply {
-    let spec = spec(&mut call).await?;
+pub async fn create(mut req: ApiRequest) -> ApiResult {
+    let spec = spec(&mut req).await?;
     let networks = networks_of(&spec);
     let request = CreateServiceRequest { spec: Some(spec) };
-    let made = match call.api.control().create_service(request).await {
+    let made = match req.api.control().create_service(request).await {
         Ok(made) => made.into_inner(),
-        Err(status) => return Err(not_written(&call, &networks, status).await),
+        Err(status) => return Err(write_error(&req, &networks, status).await),
     };
     let warnings: Vec<_> = made
         .warnings
@@ -125,15 +126,15 @@ pub async fn create(mut call: Call) -> Reply {
 }
 
 /// `service update`, `scale` and `rollback`
-pub async fn update(mut call: Call) -> Reply {
-    let mut spec = spec(&mut call).await?;
-    let version = call.query.object_version("service")?;
-    let r#ref = call.variable("id").to_owned();
-    let mut control = call.api.control();
+pub async fn update(mut req: ApiRequest) -> ApiResult {
+    let mut spec = spec(&mut req).await?;
+    let version = req.query.object_version("service")?;
+    let r#ref = req.variable("id").to_owned();
+    let mut control = req.api.control();
     let service = control.get_service(GetServiceRequest { r#ref }).await?;
     let service = service.into_inner();
     let networks = networks_of(&spec);
-    let written = match call.query.get("rollback") {
+    let written = match req.query.get("rollback") {
         "" | "none" => {
             keep_addresses(&service, &mut spec);
             keep_policies(&service, &mut spec);
@@ -153,18 +154,18 @@ pub async fn update(mut call: Call) -> Reply {
             control.rollback_service(request).await
         }
         other => {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "unrecognized rollback option {other}"
             )));
         }
     };
     match written {
         Ok(_) => ok(&json!({"Warnings": null})),
-        Err(status) => Err(not_written(&call, &networks, status).await),
+        Err(status) => Err(write_error(&req, &networks, status).await),
     }
 }
 
-/// Docker's clients know no addresses of published ports: those of ports that stay are kept.
+/// Preserves the bind addresses of unchanged published ports, which Docker clients do not know.
 fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
     let old = old.spec.as_ref().and_then(|spec| spec.endpoint.as_ref());
     let (Some(old), Some(new)) = (old, new.endpoint.as_mut()) else {
@@ -183,11 +184,11 @@ fn keep_addresses(old: &Service, new: &mut ServiceSpec) {
     }
 }
 
-/// Nor do they know a range of replicas, or what is to happen when a node falls silent.
+/// Preserves the autoscaling range and the `--on-silence` policy, which Docker clients do not know.
 fn keep_policies(old: &Service, new: &mut ServiceSpec) {
     let Some(old) = &old.spec else { return };
     if let (Some(range), Some(mode)) = (old.autoscale(), new.replicated()) {
-        // A number outside of the range is meant as it is.
+        // A replica count outside the range turns autoscaling off.
         let replicas = mode.replicas.unwrap_or(1);
         new.replicate(
             replicas,
@@ -200,14 +201,14 @@ fn keep_policies(old: &Service, new: &mut ServiceSpec) {
 }
 
 /// `service rm`
-pub async fn remove(call: Call) -> Reply {
-    let r#ref = call.variable("id").to_owned();
-    (call
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let r#ref = req.variable("id").to_owned();
+    (req
         .api
         .control()
         .remove_service(RemoveServiceRequest { r#ref })
         .await)
-        .map_err(Refusal::of_write)?;
+        .map_err(ApiError::from_write_status)?;
     Ok(empty(StatusCode::OK))
 }
 

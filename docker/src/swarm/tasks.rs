@@ -1,4 +1,4 @@
-//! Tasks: `service ps`, `node ps`, `stack ps`, and who waits for a service.
+//! Task endpoints, used by `service ps`, `node ps`, `stack ps` and clients that wait for a service.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use swarm_proto::v1::{
 
 use super::{networks, write};
 use crate::Api;
-use crate::answer::{Refusal, Reply, ok};
-use crate::call::Call;
+use crate::response::{ApiError, ApiResult, ok};
+use crate::request::ApiRequest;
 
-/// The task's attachments, each with its network.
+/// Converts a task's network attachments to Docker's JSON.
 fn attachments(task: &Task, networks: &BTreeMap<String, Value>) -> Vec<Value> {
     let attachments = task.networks.iter();
     let shown = attachments.map(|attachment| {
@@ -28,17 +28,17 @@ fn attachments(task: &Task, networks: &BTreeMap<String, Value>) -> Vec<Value> {
     shown.collect()
 }
 
-/// The networks that these tasks are on, by ID.
-async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Value>, Refusal> {
+/// Returns the networks by ID, or nothing if none of the tasks is attached to one.
+async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Value>, ApiError> {
     if tasks.iter().all(|task| task.networks.is_empty()) {
         return Ok(BTreeMap::new());
     }
     let found: Vec<Network> = api.networks(ListNetworksRequest::default()).await?;
-    let shown = (found.iter()).map(|network| (network.id.clone(), networks::of_task(network)));
+    let shown = (found.iter()).map(|network| (network.id.clone(), networks::show::of_task(network)));
     Ok(shown.collect())
 }
 
-/// The task is what its service asks for now.
+/// Returns whether a task matches its service's current spec.
 fn is_up_to_date(task: &Task, service: &Service) -> bool {
     if task.spec_version == service.spec_version {
         return true;
@@ -62,10 +62,10 @@ fn is_up_to_date(task: &Task, service: &Service) -> bool {
         )
 }
 
-fn desired_state(text: &String) -> Result<i32, Refusal> {
+fn desired_state(text: &String) -> Result<i32, ApiError> {
     let state = match text.as_str() {
         "new" => TaskState::New,
-        // Docker's "accepted" is "not to be started yet".
+        // Docker's "accepted" means "not to be started yet".
         "pending" | "accepted" => TaskState::Pending,
         "ready" => TaskState::Ready,
         "running" => TaskState::Running,
@@ -73,7 +73,7 @@ fn desired_state(text: &String) -> Result<i32, Refusal> {
         "shutdown" => TaskState::Shutdown,
         "remove" => TaskState::Remove,
         _ => {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "Invalid desired-state filter: '{text}'"
             )));
         }
@@ -81,9 +81,9 @@ fn desired_state(text: &String) -> Result<i32, Refusal> {
     Ok(state.into())
 }
 
-/// All tasks that the filters let pass.
-pub async fn list(call: Call) -> Reply {
-    let filters = call.filters()?;
+/// Lists the tasks that match the filters.
+pub async fn list(req: ApiRequest) -> ApiResult {
+    let filters = req.filters()?;
     filters.only(&[
         "name",
         "id",
@@ -108,7 +108,7 @@ pub async fn list(call: Call) -> Reply {
         desired_states: states?,
         ..ListTasksRequest::default()
     };
-    let mut tasks = call.api.tasks(request).await?;
+    let mut tasks = req.api.tasks(request).await?;
     if !filters.any("runtime", |runtime| runtime == "container") {
         tasks.clear();
     }
@@ -116,7 +116,7 @@ pub async fn list(call: Call) -> Reply {
         let mut ids: Vec<String> = tasks.iter().map(|task| task.service_id.clone()).collect();
         ids.sort();
         ids.dedup();
-        // Managers compare as many values with each object; of more, all services are fewer words.
+        // Managers compare each ID with every service, so beyond 100 it is cheaper to list all.
         if ids.len() > 100 {
             ids.clear();
         }
@@ -127,7 +127,7 @@ pub async fn list(call: Call) -> Reply {
             }),
             ..ListServicesRequest::default()
         };
-        let services = call.api.services(request).await?;
+        let services = req.api.services(request).await?;
         let services: BTreeMap<&str, &Service> = (services.iter())
             .map(|service| (service.id.as_str(), service))
             .collect();
@@ -136,20 +136,20 @@ pub async fn list(call: Call) -> Reply {
             service.is_some_and(|service| is_up_to_date(task, service))
         });
     }
-    let networks = networks_of(&call.api, &tasks).await?;
+    let networks = networks_of(&req.api, &tasks).await?;
     let shown = (tasks.iter()).map(|task| write::task(task, attachments(task, &networks)));
     ok(&shown.collect())
 }
 
-/// One task.
-pub async fn inspect(call: Call) -> Reply {
-    let r#ref = call.variable("id").to_owned();
-    let task = call
+/// Inspects one task.
+pub async fn inspect(req: ApiRequest) -> ApiResult {
+    let r#ref = req.variable("id").to_owned();
+    let task = req
         .api
         .control()
         .get_task(GetTaskRequest { r#ref })
         .await?;
     let task = [task.into_inner()];
-    let networks = networks_of(&call.api, &task).await?;
+    let networks = networks_of(&req.api, &task).await?;
     ok(&write::task(&task[0], attachments(&task[0], &networks)))
 }

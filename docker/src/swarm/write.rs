@@ -1,6 +1,6 @@
-//! Services and tasks in Docker's JSON. Pure.
+//! Converts services and tasks to Docker's JSON. Pure.
 //!
-//! What a spec does not say is not shown: clients compare, and send back what they were told.
+//! Unset spec fields are omitted, because clients compare specs and send them back.
 
 use serde_json::{Value, json};
 use swarm_proto::defaults::FILE_MODE;
@@ -18,7 +18,7 @@ use swarm_text::escape;
 use super::extra;
 use crate::fields::{Fields, nanos, span, time};
 
-/// What all objects begin with.
+/// Builds the fields common to all objects: ID, version and timestamps.
 pub fn head(id: &str, meta: Option<&Meta>) -> Fields {
     let meta = meta.copied().unwrap_or_default();
     Fields::new()
@@ -31,12 +31,12 @@ pub fn head(id: &str, meta: Option<&Meta>) -> Fields {
         .put("UpdatedAt", time(meta.updated_at.as_ref()))
 }
 
-/// A service.
+/// Converts a service.
 #[must_use]
 pub fn service(service: &Service) -> Value {
     let spec = |spec: &ServiceSpec| {
         let mut shown = service_spec(spec);
-        extra::put_back(&mut shown, &spec.docker_extra);
+        extra::restore(&mut shown, &spec.docker_extra);
         shown
     };
     let update = service.update_status.as_ref();
@@ -82,7 +82,7 @@ pub fn service(service: &Service) -> Value {
         .into()
 }
 
-/// "updating", "paused", "completed", "rollback_started"…
+/// Returns Docker's name for an update state, such as "rollback_started".
 #[must_use]
 pub fn update_state(state: UpdateState) -> &'static str {
     match state {
@@ -96,7 +96,7 @@ pub fn update_state(state: UpdateState) -> &'static str {
     }
 }
 
-/// A service's spec, without what is stored beside our fields.
+/// Converts a service's spec, without `docker_extra`.
 #[must_use]
 pub fn service_spec(spec: &ServiceSpec) -> Value {
     let annotations = spec.annotations.clone().unwrap_or_default();
@@ -123,7 +123,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Value {
         .into()
 }
 
-/// With the defaults written where the spec says nothing, as `inspect` of a service shows them.
+/// Fills unset spec fields with their defaults, as `service inspect` shows them.
 #[must_use]
 pub fn with_defaults(mut service: Service) -> Service {
     let Some(spec) = &mut service.spec else {
@@ -158,7 +158,7 @@ pub fn with_defaults(mut service: Service) -> Service {
 }
 
 fn update_config(config: &UpdateConfig) -> Value {
-    // Through its text: `f64::from` makes 0.10000000149011612 of 0.1.
+    // Convert through text, because `f64::from` turns 0.1 into 0.10000000149011612.
     let ratio: f64 = (config.max_failure_ratio.to_string().parse()).unwrap_or_default();
     Fields::new()
         .put("Parallelism", config.parallelism)
@@ -183,7 +183,7 @@ fn update_config(config: &UpdateConfig) -> Value {
         .into()
 }
 
-/// What tasks are made from.
+/// Converts a task template.
 #[must_use]
 pub fn task_spec(spec: &TaskSpec) -> Value {
     let own = spec.host.as_ref().map_or("", |host| &host.network_mode);
@@ -222,7 +222,7 @@ fn log_driver(driver: &LogDriver) -> Value {
         .into()
 }
 
-/// What its program may do, in the words of a service.
+/// Converts security options to the `Privileges` of a service spec.
 fn privileges(host: &HostOptions) -> Fields {
     let has = |option: &str| host.security_options.iter().any(|known| known == option);
     let seccomp = has("seccomp=unconfined").then(|| json!({"Mode": "unconfined"}));
@@ -243,7 +243,7 @@ fn container_spec(spec: &ContainerSpec, host: &HostOptions) -> Value {
     let ulimits = host.ulimits.iter();
     let ulimits =
         ulimits.map(|limit| json!({"Name": limit.name, "Hard": limit.hard, "Soft": limit.soft}));
-    // "name:address" is "address name".
+    // "name:address" becomes "address name".
     let hosts = spec.hosts.iter().map(|host| match host.split_once(':') {
         Some((name, address)) => format!("{address} {name}"),
         None => host.clone(),
@@ -282,7 +282,7 @@ fn container_spec(spec: &ContainerSpec, host: &HostOptions) -> Value {
         .into()
 }
 
-/// Secrets or configs; `kind` is "Secret" or "Config".
+/// Converts references to secrets or configs; `kind` is "Secret" or "Config".
 fn references(files: &[FileReference], kind: &str) -> Vec<Value> {
     let shown = files.iter().map(|file| {
         let target = json!({
@@ -300,7 +300,7 @@ fn references(files: &[FileReference], kind: &str) -> Vec<Value> {
     shown.collect()
 }
 
-/// A health check.
+/// Converts a health check.
 #[must_use]
 pub fn healthcheck(check: &HealthConfig) -> Value {
     Fields::new()
@@ -356,7 +356,7 @@ fn resources(resources: &Resources) -> Fields {
 
 fn requirements(spec: &TaskSpec) -> Option<Value> {
     let given = spec.resources.as_ref();
-    // The limit of processes is one of Docker's limits, and stands beside ours.
+    // Docker puts the PID limit inside `Limits`; the protobuf message has it alongside.
     let limits = given.and_then(|given| match (&given.limits, given.pids_limit) {
         (None, 0) => None,
         (limits, pids) => Some(resources(&limits.unwrap_or_default()).some("Pids", pids)),
@@ -402,7 +402,7 @@ fn restart_policy(policy: &RestartPolicy) -> Value {
         .into()
 }
 
-/// "Architecture" and "OS"
+/// Converts a platform.
 #[must_use]
 pub fn platform(platform: &Platform) -> Value {
     Fields::new()
@@ -426,7 +426,7 @@ fn placement(placement: &Placement) -> Value {
         .into()
 }
 
-/// Published ports.
+/// Converts published ports.
 #[must_use]
 pub fn ports(ports: &[PortConfig]) -> Value {
     let shown = ports.iter().map(|port| {
@@ -468,7 +468,7 @@ fn endpoint(endpoint: &Endpoint) -> Value {
         .into()
 }
 
-/// A task. `networks` are its attachments, in Docker's form.
+/// Converts a task. `networks` holds its attachments, already in Docker's JSON.
 #[must_use]
 pub fn task(task: &Task, networks: Vec<Value>) -> Value {
     let spec = task.spec.as_deref().cloned().unwrap_or_default();
@@ -493,7 +493,7 @@ pub fn task(task: &Task, networks: Vec<Value>) -> Value {
 
 fn task_status(id: &str, status: &TaskStatus) -> Value {
     let container = status.container.as_ref();
-    // It has no container before it was prepared.
+    // A task has no container before the preparing state.
     let container = container.filter(|_| status.state() >= TaskState::Preparing);
     let container = container.map(|container| {
         json!({
@@ -515,7 +515,7 @@ fn task_status(id: &str, status: &TaskStatus) -> Value {
         .into()
 }
 
-/// Why it has ended, or what it waits for.
+/// Returns why a task failed or why it is waiting.
 fn error(status: &TaskStatus) -> &str {
     if !status.err.is_empty() {
         return &status.err;

@@ -1,4 +1,4 @@
-//! What a change means to people. Pure.
+//! Turns store changes into journal entries with readable descriptions. Pure.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use swarm_proto::v1::{
 use swarm_store::{AnyObject, Change, Event, State};
 
 use crate::why::ending;
-use crate::words;
+use crate::display;
 
-/// Kinds that nobody is told of: they only help others.
-const INNER: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPart];
+/// Internal object kinds, which are not journalled.
+const INTERNAL_KINDS: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPart];
 
-/// One entry for each object that a change has changed. `now` is for what nobody has said the time of.
+/// Returns one entry for each object in `change`. `now` is used if the change has no timestamp.
 pub fn entries(change: &Change, now: Duration) -> impl Iterator<Item = JournalEntry> + '_ {
     let now = change.at.as_ref().map_or(now, since_epoch);
     let events = change.events.iter();
@@ -28,7 +28,7 @@ pub fn entries(change: &Change, now: Duration) -> impl Iterator<Item = JournalEn
 
 fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> {
     let (state, index) = (&*change.state, change.index);
-    if INNER.contains(&event.kind()) {
+    if INTERNAL_KINDS.contains(&event.kind()) {
         return None;
     }
     let (before, after) = (event.before(), event.after());
@@ -65,27 +65,27 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
         ) => ("update".to_owned(), of_cluster(old, new)),
         _ => ("update".to_owned(), String::new()),
     };
-    let told = after.as_ref().or(before.as_ref())?;
+    let subject = after.as_ref().or(before.as_ref())?;
     let mut happening = Happening {
         at: Some(time(after.as_ref(), now)),
         kind: event.kind().into(),
         id: event.id().to_owned(),
-        name: name(state, told),
+        name: name(state, subject),
         action,
         detail,
         index,
         author: change.author.as_deref().cloned(),
         ..Happening::default()
     };
-    if let AnyObject::Task(task) = told {
+    if let AnyObject::Task(task) = subject {
         happening.service_id.clone_from(&task.service_id);
         happening.node_id.clone_from(&task.node_id);
         if !task.node_id.is_empty() {
-            words::host(state, &task.node_id).clone_into(&mut happening.node);
+            display::host(state, &task.node_id).clone_into(&mut happening.node);
         }
     }
     let mut before = before.as_ref().map(shown);
-    // While the task is there, it has its spec itself, and that never changes.
+    // A task's spec never changes, so it is stored only when the task is removed.
     if let (
         Some(Object {
             object: Some(object::Object::Task(task)),
@@ -103,10 +103,10 @@ fn entry(event: &Event, change: &Change, now: Duration) -> Option<JournalEntry> 
     })
 }
 
-/// What people call an object.
-pub(crate) fn name(state: &State, told: &AnyObject) -> String {
-    match told {
-        AnyObject::Task(task) => words::task(state, task),
+/// Returns an object's display name.
+pub(crate) fn name(state: &State, subject: &AnyObject) -> String {
+    match subject {
+        AnyObject::Task(task) => display::task(state, task),
         AnyObject::Node(node) => node.hostname().to_owned(),
         AnyObject::Service(service) => service.name().to_owned(),
         AnyObject::Network(network) => network.name().to_owned(),
@@ -118,8 +118,8 @@ pub(crate) fn name(state: &State, told: &AnyObject) -> String {
     }
 }
 
-fn meta(told: &AnyObject) -> Option<&Meta> {
-    match told {
+fn meta(subject: &AnyObject) -> Option<&Meta> {
+    match subject {
         AnyObject::Task(task) => task.meta.as_ref(),
         AnyObject::Node(node) => node.meta.as_ref(),
         AnyObject::Service(service) => service.meta.as_ref(),
@@ -143,7 +143,7 @@ fn made(event: &Event, state: &State) -> String {
     match event {
         Event::Service { new: Some(new), .. } => image(new).to_owned(),
         Event::Task { new: Some(new), .. } if !new.node_id.is_empty() => {
-            format!("for {}", words::host(state, &new.node_id))
+            format!("for {}", display::host(state, &new.node_id))
         }
         _ => String::new(),
     }
@@ -152,17 +152,17 @@ fn made(event: &Event, state: &State) -> String {
 fn image(service: &Service) -> &str {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let container = task.and_then(|task| task.container.as_ref());
-    container.map_or("", |container| words::image(&container.image))
+    container.map_or("", |container| display::image(&container.image))
 }
 
-/// None for what is only said between managers and agents.
+/// Returns the action and detail of a task update, or `None` for internal bookkeeping.
 fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
     if old.state() != new.state() {
         let word = task_state::name(new.state()).to_owned();
         let detail = match task_state::is_terminal(new.state()) {
             true if new.state() != swarm_proto::v1::TaskState::Shutdown => ending(new).1,
             _ if old.node_id.is_empty() && !new.node_id.is_empty() => {
-                format!("on {}", words::host(state, &new.node_id))
+                format!("on {}", display::host(state, &new.node_id))
             }
             _ => String::new(),
         };
@@ -182,9 +182,9 @@ fn of_task(state: &State, old: &Task, new: &Task) -> Option<(String, String)> {
         return Some((word.to_owned(), String::new()));
     }
     if new.moving && !old.moving {
-        return Some(("moving".to_owned(), "to even out the nodes".to_owned()));
+        return Some(("moving".to_owned(), "to rebalance the nodes".to_owned()));
     }
-    // Other wishes are followed by a state at once.
+    // Other changes of the desired state are followed at once by a state change.
     let ends = is_wanted(old) && !is_wanted(new) && !task_state::is_terminal(new.state());
     ends.then(|| ("stopping".to_owned(), String::new()))
 }
@@ -214,8 +214,8 @@ fn of_node(old: &Node, new: &Node) -> (String, String) {
     }
     if old.role() != new.role() {
         parts.push(match new.role() {
-            NodeRole::Manager => "is a manager now",
-            NodeRole::Worker => "is a worker now",
+            NodeRole::Manager => "is now a manager",
+            NodeRole::Worker => "is now a worker",
         });
     }
     let spec = |node: &Node| node.spec.clone().unwrap_or_default();
@@ -228,9 +228,9 @@ fn of_node(old: &Node, new: &Node) -> (String, String) {
     }
     if spec(old).excused_until != spec(new).excused_until {
         parts.push(if spec(new).excused_until.is_some() {
-            "its swarmd is replaced"
+            "swarmd upgrade started"
         } else {
-            "its swarmd is back"
+            "swarmd upgrade ended"
         });
     }
     let labels = |node: &Node| node.spec.as_ref().and_then(|spec| spec.annotations.clone());
@@ -238,12 +238,32 @@ fn of_node(old: &Node, new: &Node) -> (String, String) {
         parts.push("labels");
     }
     if old.ingress != new.ingress {
-        parts.push("its address on the ingress network");
+        parts.push("ingress address");
     }
     if parts.is_empty() && old.description != new.description {
-        parts.push("what it says of itself");
+        parts.extend(changed_description_fields(old, new));
     }
     ("update".to_owned(), parts.join(", "))
+}
+
+/// Names the fields that differ between two descriptions of a node.
+fn changed_description_fields(old: &Node, new: &Node) -> Vec<&'static str> {
+    let [old, new] = [old, new].map(|node| node.description.clone().unwrap_or_default());
+    let fields = [
+        (old.hostname != new.hostname, "hostname"),
+        (old.resources != new.resources, "resources"),
+        (old.engine_labels != new.engine_labels, "engine labels"),
+        (old.engine_version != new.engine_version, "swarmd version"),
+        (old.routes != new.routes, "routes"),
+        (old.problems != new.problems, "problems"),
+        (old.taken_ports != new.taken_ports, "ports in use"),
+    ];
+    let changed = fields.into_iter().filter(|(differs, _)| *differs);
+    let mut names: Vec<&'static str> = changed.map(|(_, name)| name).collect();
+    if names.is_empty() {
+        names.push("description");
+    }
+    names
 }
 
 fn of_cluster(old: &Cluster, new: &Cluster) -> String {
@@ -261,16 +281,16 @@ fn of_cluster(old: &Cluster, new: &Cluster) -> String {
         (
             old.backup_schedule != new.backup_schedule,
             if new.backup_schedule.is_some() {
-                "backups are scheduled"
+                "scheduled backups on"
             } else {
-                "no more scheduled backups"
+                "scheduled backups off"
             },
         ),
         (
             after.next.is_some() && before.next != after.next,
-            "a rotation of the root begins",
+            "root CA rotation started",
         ),
-        (before.digest != after.digest, "new root"),
+        (before.digest != after.digest, "new root CA"),
         (before.join_tokens != after.join_tokens, "join tokens"),
     ];
     let mut parts: Vec<String> = changed
@@ -313,12 +333,12 @@ fn of_service(old: &Service, new: &Service) -> String {
     {
         if before.autoscale() != after.autoscale() {
             parts.push(after.autoscale().map_or_else(
-                || "no range of replicas".to_owned(),
-                |range| format!("range of replicas {}..{}", range.min, range.max),
+                || "autoscaling off".to_owned(),
+                |range| format!("autoscaling {}..{}", range.min, range.max),
             ));
         }
-        let told = differences(before, after);
-        let rest = told
+        let subject = differences(before, after);
+        let rest = subject
             .split(", ")
             .filter(|part| !["image", "replicas", "other settings"].contains(part));
         parts.extend(rest.map(str::to_owned));
@@ -326,13 +346,13 @@ fn of_service(old: &Service, new: &Service) -> String {
     let update = |service: &Service| service.update_status.as_ref().map(|status| status.state());
     if update(old) != update(new) {
         parts.push(match update(new) {
-            Some(UpdateState::Updating) => "the update begins".to_owned(),
+            Some(UpdateState::Updating) => "update started".to_owned(),
             Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
-                "the update was stopped".to_owned()
+                "update paused".to_owned()
             }
-            Some(UpdateState::Completed) => "the update is complete".to_owned(),
-            Some(UpdateState::RollbackStarted) => "is rolled back".to_owned(),
-            Some(UpdateState::RollbackCompleted) => "the rollback is complete".to_owned(),
+            Some(UpdateState::Completed) => "update completed".to_owned(),
+            Some(UpdateState::RollbackStarted) => "rollback started".to_owned(),
+            Some(UpdateState::RollbackCompleted) => "rollback completed".to_owned(),
             Some(UpdateState::Unspecified) | None => String::new(),
         });
     }
@@ -340,7 +360,7 @@ fn of_service(old: &Service, new: &Service) -> String {
     parts.join(", ")
 }
 
-/// Whether somebody who asks for `refs` is told of it.
+/// Returns whether `event` matches one of the names or IDs in `refs`. An empty list matches all.
 pub(crate) fn is_about(event: &Happening, refs: &[String]) -> bool {
     let mut refs = refs.iter();
     refs.len() == 0
@@ -357,8 +377,8 @@ pub(crate) fn is_about(event: &Happening, refs: &[String]) -> bool {
         })
 }
 
-/// When something was made.
-pub(crate) fn created_at(told: &AnyObject) -> Duration {
-    let at = meta(told).and_then(|meta| meta.created_at.as_ref());
+/// Returns an object's creation time since the Unix epoch.
+pub(crate) fn created_at(subject: &AnyObject) -> Duration {
+    let at = meta(subject).and_then(|meta| meta.created_at.as_ref());
     at.map_or(Duration::ZERO, since_epoch)
 }

@@ -1,7 +1,8 @@
-//! Files of the journal: pages one after the other, each compressed and sealed.
+//! Journal files: sequences of pages, each compressed and encrypted.
 //!
-//! A file's name says where it begins: index of the log, and seconds since 1970. One that is full is written anew as few
-//! large pages, which take a fraction of the room; when all together are too large, the oldest goes.
+//! A file's name gives the Raft index and Unix time of its first entry. A full file is compacted
+//! into a few large pages, which compress much better. The oldest file is deleted when the total
+//! size exceeds the limit.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,28 +18,28 @@ use tokio_util::bytes::Buf as _;
 
 use super::time_of;
 
-/// A file with so many bytes of small pages is full.
+/// Size in bytes at which a file is compacted and a new one is started.
 const FILE_MAX: u64 = 4 << 20;
-/// Entries of a page of a file that was written anew.
+/// Target number of entries per page in a compacted file.
 const PAGE_ENTRIES: usize = 20_000;
-/// No page is larger when it is unpacked.
+/// Maximum size of a decompressed page in bytes.
 const PAGE_MAX: usize = 256 << 20;
-/// Of zstd: more takes much longer and saves little.
+/// The zstd level. Higher levels are much slower and save little.
 const LEVEL: i32 = 6;
-const ENDING: &str = ".journal";
+const SUFFIX: &str = ".journal";
 
-/// A file that is there.
+/// One journal file on disk.
 #[derive(Clone, Debug)]
 struct Segment {
     path: PathBuf,
-    /// Index of the first entry.
+    /// Raft index of the first entry.
     index: u64,
-    /// Seconds since 1970 of the first entry.
+    /// Time of the first entry, in seconds since the Unix epoch.
     since: u64,
     bytes: u64,
 }
 
-/// All of them, oldest first; the last one grows.
+/// All journal files, oldest first. Pages are appended to the last.
 #[derive(Debug)]
 pub(super) struct Files {
     disk: Arc<dyn Disk>,
@@ -50,20 +51,20 @@ pub(super) struct Files {
     last_index: u64,
 }
 
-/// What a page is sealed for: its file, and its place there.
-fn place(path: &Path, offset: u64) -> Vec<u8> {
+/// Returns the AEAD associated data that binds a page to its file name and offset.
+fn associated_data(path: &Path, offset: u64) -> Vec<u8> {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     [name, &offset.to_le_bytes()].concat()
 }
 
 fn packed(sealer: &Sealer, path: &Path, offset: u64, page: &JournalPage) -> io::Result<Vec<u8>> {
     let packed = zstd::bulk::compress(&page.encode_to_vec(), LEVEL)?;
-    let sealed = sealer.seal(&place(path, offset), &packed);
+    let sealed = sealer.seal(&associated_data(path, offset), &packed);
     let length = u32::try_from(sealed.len()).map_err(io::Error::other)?;
     Ok([&length.to_le_bytes()[..], &sealed].concat())
 }
 
-/// The pages of a file as it is now. What is damaged, or not whole yet, ends it.
+/// Decodes a file's pages, stopping at the first damaged or incomplete one.
 fn pages(sealer: &Sealer, path: &Path, bytes: &[u8]) -> Vec<JournalPage> {
     let mut pages = Vec::new();
     let mut rest = bytes;
@@ -73,7 +74,7 @@ fn pages(sealer: &Sealer, path: &Path, bytes: &[u8]) -> Vec<JournalPage> {
         let Some(sealed) = rest.get(..length) else {
             break;
         };
-        let opened = sealer.open(&place(path, offset), sealed);
+        let opened = sealer.open(&associated_data(path, offset), sealed);
         let opened = opened
             .map_err(|error| error.to_string())
             .and_then(|packed| {
@@ -104,7 +105,7 @@ impl Files {
         for path in disk.list(&dir)? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let begins = name
-                .strip_suffix(ENDING)
+                .strip_suffix(SUFFIX)
                 .and_then(|name| name.split_once('-'));
             let begins =
                 begins.and_then(|(index, since)| Some((index.parse().ok()?, since.parse().ok()?)));
@@ -129,7 +130,7 @@ impl Files {
             let last_event = entries.next_back().and_then(|entry| entry.event.as_ref());
             last_index = last_event.map_or(last.index, |event| event.index);
         }
-        // A crash may have cut off the last page: nothing is written behind it.
+        // A crash may have truncated the last page, so never append to an existing file.
         Ok(Self {
             disk,
             dir,
@@ -156,9 +157,9 @@ impl Files {
             .is_none_or(|last| last.bytes >= FILE_MAX);
         if full || self.open.is_none() {
             self.open = None;
-            self.shrink().await?;
+            self.compact().await?;
             let since = time_of(first).as_secs();
-            let path = self.dir.join(format!("{index:020}-{since:012}{ENDING}"));
+            let path = self.dir.join(format!("{index:020}-{since:012}{SUFFIX}"));
             self.open = Some(self.disk.open(&path)?);
             self.segments.retain(|segment| segment.path != path);
             self.segments.push(Segment {
@@ -175,7 +176,7 @@ impl Files {
             .and_then(|bytes| file.write_at(&bytes, segment.bytes).map(|()| bytes.len()));
         match written {
             Ok(length) => segment.bytes += length as u64,
-            // What is there of it would end the file for readers.
+            // A partial page ends the file for readers, so start a new file next time.
             Err(error) => {
                 self.open = None;
                 return Err(error);
@@ -185,8 +186,8 @@ impl Files {
         Ok(())
     }
 
-    /// Writes the last file anew, with large pages, and removes what is too much.
-    async fn shrink(&mut self) -> io::Result<()> {
+    /// Compacts the last file into large pages and deletes the oldest files over the size limit.
+    async fn compact(&mut self) -> io::Result<()> {
         if let Some(segment) = self.segments.last_mut() {
             let bytes = self.disk.read(&segment.path)?;
             let pages = pages(&self.sealer, &segment.path, &bytes);
@@ -219,10 +220,10 @@ impl Files {
         Ok(())
     }
 
-    /// For everything from `since` on.
+    /// Returns a reader for all entries from `since` onwards.
     pub(super) fn reader(&self, since: Duration) -> Reader {
         let later = |segment: &Segment| segment.since > since.as_secs();
-        // The one before the first that begins later has it too.
+        // The file before the first one that starts later may also contain such entries.
         let first = self
             .segments
             .iter()
@@ -241,7 +242,7 @@ impl Files {
     }
 }
 
-/// Reads files as they were when it was made. One that goes meanwhile is left out.
+/// Reads the journal as it was when the reader was created. Skips files deleted since then.
 #[derive(Debug)]
 pub(super) struct Reader {
     disk: Arc<dyn Disk>,
@@ -251,7 +252,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// False if `take` has had enough.
+    /// Passes each page to `take`. Returns false if `take` stopped the iteration.
     pub(super) fn each(self, take: &mut impl FnMut(JournalPage) -> bool) -> io::Result<bool> {
         for path in self.paths {
             let bytes = match self.disk.read(&path) {
@@ -261,7 +262,7 @@ impl Reader {
             for mut page in pages(&self.sealer, &path, &bytes) {
                 let index =
                     |entry: &JournalEntry| entry.event.as_ref().map_or(0, |event| event.index);
-                // Written since: whoever reads has it already.
+                // Skip entries written since: the caller already has them from the pending page.
                 page.entries.retain(|entry| index(entry) <= self.last_index);
                 if !take(page) {
                     return Ok(false);

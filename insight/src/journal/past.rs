@@ -1,4 +1,5 @@
-//! Objects as they were, put together from the journal: it has each object as it was before each of its changes.
+//! Reconstructs past versions of objects. The journal stores each object as it was before each
+//! change.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -13,15 +14,15 @@ use tonic::Status;
 use super::entry::created_at;
 use super::{Journal, time_of};
 
-/// Most changed objects of one answer.
+/// Maximum number of changed objects in one response.
 const CHANGES_MAX: usize = 10_000;
 
-fn unread(error: &std::io::Error) -> Status {
+fn read_error(error: &std::io::Error) -> Status {
     Status::internal(format!("the journal cannot be read: {error}"))
 }
 
-/// A task in the journal lacks what a later one of it has.
-fn whole(old: Object, later: Option<&Object>) -> Object {
+/// Fills in the fields that the journal omits from a task, using a later version of the task.
+fn with_omitted_fields(old: Object, later: Option<&Object>) -> Object {
     let (
         Some(object::Object::Task(task)),
         Some(Object {
@@ -42,14 +43,14 @@ fn whole(old: Object, later: Option<&Object>) -> Object {
     })
 }
 
-fn now_of(state: &State, kind: ObjectKind, id: &str) -> Option<AnyObject> {
+fn current(state: &State, kind: ObjectKind, id: &str) -> Option<AnyObject> {
     state.objects_of(kind).find(|object| object.id() == id)
 }
 
-/// An object as it was at a time.
+/// Returns an object as it was at time `at`.
 ///
 /// # Errors
-/// There was none of this name, or the journal does not go back so far.
+/// Fails if no such object existed then, or if the journal does not reach back that far.
 pub async fn object_at(
     journal: &Journal,
     state: &State,
@@ -57,7 +58,7 @@ pub async fn object_at(
     reference: &str,
     at: Duration,
 ) -> Result<Object, Status> {
-    /// Of one object, as it was before each change: with its ID.
+    /// The ID of one object and its version before each change.
     type Seen = Vec<(String, Option<Object>)>;
     let missing = || {
         Status::not_found(format!(
@@ -65,10 +66,10 @@ pub async fn object_at(
             kind.word()
         ))
     };
-    // The first change after that time has it as it was before; a later one what it leaves out.
+    // The first change after `at` holds the wanted version; later ones supply omitted fields.
     let found: Arc<Mutex<Seen>> = Arc::default();
     let (sink, wanted) = (Arc::clone(&found), reference.to_owned());
-    // Objects of this name that were made later, or had ended by then.
+    // Objects with the same name that were created after `at` or had ended by then.
     let mut others = HashSet::new();
     let reading = journal.read(at, move |page| {
         for entry in page.entries {
@@ -95,20 +96,20 @@ pub async fn object_at(
         }
         true
     });
-    reading.await.map_err(|error| unread(&error))?;
+    reading.await.map_err(|error| read_error(&error))?;
     let found = std::mem::take(&mut *found.lock());
     let Some((id, first)) = found.first().cloned() else {
         let id = state.resolve(kind, reference).map_err(|_| missing())?;
-        let object = now_of(state, kind, &id).filter(|object| created_at(object) <= at);
+        let object = current(state, kind, &id).filter(|object| created_at(object) <= at);
         return object.as_ref().map(shown).ok_or_else(missing);
     };
     let first = first.ok_or_else(missing)?;
-    let now = now_of(state, kind, &id).as_ref().map(shown);
+    let now = current(state, kind, &id).as_ref().map(shown);
     let later = found
         .into_iter()
         .rev()
         .find_map(|(_, object)| object.filter(has_spec));
-    Ok(whole(first, now.as_ref().or(later.as_ref())))
+    Ok(with_omitted_fields(first, now.as_ref().or(later.as_ref())))
 }
 
 fn is_ended_task(object: &Object) -> bool {
@@ -119,10 +120,10 @@ fn has_spec(object: &Object) -> bool {
     !matches!(&object.object, Some(object::Object::Task(task)) if task.spec.is_none())
 }
 
-/// Objects that are not as they were, with both.
+/// Returns the objects that differ between `from` and `to`, with both versions.
 ///
 /// # Errors
-/// The journal cannot be read, or too much has changed.
+/// Fails if the journal cannot be read or too many objects have changed.
 pub async fn changes(
     journal: &Journal,
     state: &State,
@@ -130,7 +131,7 @@ pub async fn changes(
     to: Duration,
     kinds: &[ObjectKind],
 ) -> Result<Vec<ObjectChange>, Status> {
-    /// As it was at `from`, and at `to` if something has changed since.
+    /// The version at `from`, and the version at `to` if the object has changed again since.
     type Both = (Option<Object>, Option<Option<Object>>);
     let seen: Arc<Mutex<BTreeMap<(i32, String), Both>>> = Arc::default();
     let sink = Arc::clone(&seen);
@@ -153,11 +154,11 @@ pub async fn changes(
         }
         seen.len() <= CHANGES_MAX
     });
-    reading.await.map_err(|error| unread(&error))?;
+    reading.await.map_err(|error| read_error(&error))?;
     let seen = std::mem::take(&mut *seen.lock());
     if seen.len() > CHANGES_MAX {
         return Err(Status::resource_exhausted(format!(
-            "more than {CHANGES_MAX} objects have changed: ask for a shorter time"
+            "more than {CHANGES_MAX} objects have changed: use a shorter time range"
         )));
     }
     let mut now: BTreeMap<(i32, String), AnyObject> = BTreeMap::new();
@@ -173,7 +174,7 @@ pub async fn changes(
             None => now.get(&key).map(shown),
         };
         ObjectChange {
-            before: before.map(|before| whole(before, after.as_ref())),
+            before: before.map(|before| with_omitted_fields(before, after.as_ref())),
             after,
         }
     });

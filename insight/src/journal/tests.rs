@@ -40,15 +40,15 @@ async fn open(dir: &Path, key: &DataKey, bytes_max: u64) -> Journal {
     opened.await.expect("a directory")
 }
 
-/// Has the journal take in everything that the store has, and stops it.
+/// Runs the journal until it has caught up with the store, then stops it.
 async fn record(journal: &Journal, store: &Arc<Store>) {
     let cancel = CancellationToken::new();
-    // What is gone does not say since when: the journal does.
+    // A removed object has no timestamp, so the journal's clock supplies it.
     let clock: Clock = Arc::new(|| at(40));
-    let keeping = tokio::spawn(
+    let following = tokio::spawn(
         journal
             .clone()
-            .keep(Arc::clone(store), clock, cancel.clone()),
+            .follow(Arc::clone(store), clock, cancel.clone()),
     );
     let index = store.state().index();
     while journal
@@ -60,7 +60,7 @@ async fn record(journal: &Journal, store: &Arc<Store>) {
         tokio::task::yield_now().await;
     }
     cancel.cancel();
-    keeping.await.expect("no panic");
+    following.await.expect("no panic");
 }
 
 async fn events(journal: &Journal) -> Vec<Happening> {
@@ -86,7 +86,8 @@ fn scaled(store: &Store, replicas: u64) -> Service {
     service
 }
 
-/// At 10 the service is made, at 20 it has three replicas, at 30 its task runs, at 40 both are gone.
+/// Creates a service at second 10, scales it to three at 20, runs its task at 30 and removes both
+/// at 40.
 fn history() -> Arc<Store> {
     let store = Store::new(State::default());
     write(&store, 1, [create(cluster("c"))]);
@@ -112,14 +113,14 @@ fn history() -> Arc<Store> {
 }
 
 #[tokio::test]
-async fn what_has_happened_is_told_after_a_restart_and_nobody_else_reads_it() {
+async fn events_survive_a_restart_and_are_encrypted() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::random();
     let store = history();
     record(&open(dir.path(), &key, BYTES_MAX).await, &store).await;
 
     let journal = open(dir.path(), &key, BYTES_MAX).await;
-    let told: Vec<String> = events(&journal)
+    let lines: Vec<String> = events(&journal)
         .await
         .iter()
         .map(|event| {
@@ -129,14 +130,14 @@ async fn what_has_happened_is_told_after_a_restart_and_nobody_else_reads_it() {
         })
         .collect();
     assert!(
-        told.contains(&"web update replicas 1 → 3".to_owned()),
-        "{told:?}"
+        lines.contains(&"web update replicas 1 → 3".to_owned()),
+        "{lines:?}"
     );
     assert!(
-        told.iter().any(|line| line.ends_with(".1 running")),
-        "{told:?}"
+        lines.iter().any(|line| line.ends_with(".1 running")),
+        "{lines:?}"
     );
-    assert!(told.contains(&"web remove".to_owned()), "{told:?}");
+    assert!(lines.contains(&"web remove".to_owned()), "{lines:?}");
 
     for file in std::fs::read_dir(dir.path().join("journal")).unwrap() {
         let bytes = std::fs::read(file.unwrap().path()).unwrap();
@@ -147,7 +148,7 @@ async fn what_has_happened_is_told_after_a_restart_and_nobody_else_reads_it() {
 }
 
 #[tokio::test]
-async fn objects_are_found_as_they_were() {
+async fn past_versions_of_objects_are_found() {
     let dir = tempfile::tempdir().unwrap();
     let journal = open(dir.path(), &DataKey::random(), BYTES_MAX).await;
     let store = history();
@@ -179,7 +180,7 @@ async fn objects_are_found_as_they_were() {
     assert_eq!(then.state(), TaskState::Running);
     assert!(
         then.spec.is_some(),
-        "what the journal leaves out is put back"
+        "fields that the journal omits are restored"
     );
 
     let kinds = [ObjectKind::Service];
@@ -196,14 +197,14 @@ async fn objects_are_found_as_they_were() {
         panic!("one change")
     };
     assert!(gone.before.is_some() && gone.after.is_none());
-    assert_eq!(between(5, 45).await.len(), 0, "what came and went");
+    assert_eq!(between(5, 45).await.len(), 0, "created and removed within the range");
 }
 
 #[tokio::test]
-async fn the_oldest_goes_when_there_is_no_room() {
+async fn the_oldest_file_is_deleted_at_the_size_limit() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::random();
-    // Room for two files: the one that grows, and one before it.
+    // Room for two files: the current one and its predecessor.
     let mut files = Files::open(
         SystemDisk::shared(),
         dir.path().join("journal"),
@@ -213,7 +214,7 @@ async fn the_oldest_goes_when_there_is_no_room() {
     .unwrap();
     let mut seed = 1_u64;
     for index in 1..=300 {
-        // Nothing that could be made smaller.
+        // Incompressible data.
         let noise: String = (0..60_000)
             .map(|_| {
                 seed = seed
@@ -253,7 +254,7 @@ async fn the_oldest_goes_when_there_is_no_room() {
 }
 
 #[tokio::test]
-async fn a_journal_that_is_opened_again_goes_on() {
+async fn a_reopened_journal_keeps_recording() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::random();
     let store = history();
@@ -262,7 +263,7 @@ async fn a_journal_that_is_opened_again_goes_on() {
     let before = events(&first).await.len();
     write(&store, 50, [create(service("n", "next", &[]))]);
     record(&open(dir.path(), &key, BYTES_MAX).await, &store).await;
-    // What is on the disk.
+    // Reopen the journal to read only from disk.
     let after = events(&open(dir.path(), &key, BYTES_MAX).await).await;
     assert_eq!(after.len(), before + 1);
     assert_eq!(after.last().unwrap().name, "next");

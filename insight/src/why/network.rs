@@ -1,4 +1,5 @@
-//! Why a network is as it is: its addresses, who is on it, and what keeps it from being removed.
+//! Explains a network: address usage, attached services and nodes, and tasks that block its
+//! removal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,21 +8,21 @@ use swarm_manager::orchestrator::view::has_ended;
 use swarm_proto::v1::Network;
 
 use super::{Explained, View, advice_for, bad, good};
-use crate::words::{self, count};
+use crate::display::{self, count};
 
-/// Names in one line.
+/// Maximum number of names per line.
 const SHOWN: usize = 8;
 
-/// That a node has got a route into one of its subnets, and what to do.
+/// Returns a message and advice if a node has a route that overlaps one of the network's subnets.
 pub(crate) fn overlap(view: &View<'_>, network: &Network) -> Option<(String, &'static str)> {
     let (subnet, route, node) = view.state.overlapping_route(network)?;
     let text = format!(
-        "its subnet {subnet} overlaps the route {route} of node {}: its containers cannot reach those addresses outside",
-        words::host(view.state, node)
+        "its subnet {subnet} overlaps the route {route} of node {}: its containers cannot reach external hosts in that range",
+        display::host(view.state, node)
     );
     Some((
         text,
-        "if they need to, move its services to a new network: that one avoids the route",
+        "if they need those hosts, move the services to a new network, which will avoid the route",
     ))
 }
 
@@ -30,7 +31,7 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
     let name = network.name().to_owned();
     let state = view.state;
     let mut explained = Explained::default();
-    let told = &mut explained.explanation;
+    let explanation = &mut explained.explanation;
     let subnets = network
         .subnets
         .iter()
@@ -48,18 +49,18 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
                 reason.code == "address-pool-exhausted" && reason.object.ends_with(&network.id)
             })
         })
-        .map(|task| words::task(state, task))
+        .map(|task| display::task(state, task))
         .collect();
     let text = format!(
         "{used} of {all} addresses of {} are in use",
         subnets.join(", ")
     );
-    told.parts.push(match waiting.is_empty() {
+    explanation.parts.push(match waiting.is_empty() {
         true => good("addresses", text.clone()),
         false => bad(
             "addresses",
             text.clone(),
-            vec![format!("{} wait for one", words::few(&waiting, SHOWN))],
+            vec![format!("waiting for an address: {}", display::short_list(&waiting, SHOWN))],
         ),
     });
     let services: Vec<String> = state
@@ -67,53 +68,53 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         .map(|service| service.name().to_owned())
         .collect();
     if !services.is_empty() {
-        told.parts
-            .push(good("services", words::few(&services, SHOWN)));
+        explanation.parts
+            .push(good("services", display::short_list(&services, SHOWN)));
     }
     if let Some(policy) = network.policy() {
         let text = match policy.allow.is_empty() {
-            true => "nobody may call anybody".to_owned(),
+            true => "all connections are denied".to_owned(),
             false => format!(
-                "only {}; `swarm net check` counts what is refused",
-                words::few(&policy.allow, SHOWN)
+                "allows only {}; `swarm net check` counts denied connections",
+                display::short_list(&policy.allow, SHOWN)
             ),
         };
-        told.parts.push(good("policy", text));
+        explanation.parts.push(good("policy", text));
     }
     let hosts: BTreeSet<&str> = (tasks.iter())
         .filter(|task| !task.node_id.is_empty() && !has_ended(task))
-        .map(|task| words::host(state, &task.node_id))
+        .map(|task| display::host(state, &task.node_id))
         .collect();
     let hosts: Vec<String> = hosts.into_iter().map(str::to_owned).collect();
-    told.parts.push(match hosts.is_empty() {
+    explanation.parts.push(match hosts.is_empty() {
         true => good(
             "nodes",
-            "none: a node has it only while one of its tasks is on it",
+            "none: a network exists only on nodes with an attached task",
         ),
-        false => good("nodes", words::few(&hosts, SHOWN)),
+        false => good("nodes", display::short_list(&hosts, SHOWN)),
     });
     if network.removing {
-        let left: Vec<String> = tasks.iter().map(|task| words::task(state, task)).collect();
-        told.summary = format!(
-            "{name} is being removed, and waits until {} have ended",
-            words::few(&left, SHOWN)
+        let left: Vec<String> = tasks.iter().map(|task| display::task(state, task)).collect();
+        explanation.summary = format!(
+            "{name} is being removed: waiting for {} to stop",
+            display::short_list(&left, SHOWN)
         );
-        told.code = "removing".to_owned();
+        explanation.code = "removing".to_owned();
     } else if !waiting.is_empty() {
-        told.code = "address-pool-exhausted".to_owned();
-        told.summary = format!(
-            "{name} has no address left: {} wait for one",
+        explanation.code = "address-pool-exhausted".to_owned();
+        explanation.summary = format!(
+            "{name} has no address left: {} waiting for an address",
             count(waiting.len(), "task")
         );
-        told.advice.push(advice_for(&told.code, "", ""));
+        explanation.advice.push(advice_for(&explanation.code, "", ""));
     } else if let Some((text, advice)) = overlap(view, network) {
-        told.code = "subnet-overlap".to_owned();
-        told.summary = format!("{name}: {text}");
-        told.advice.push(advice.to_owned());
+        explanation.code = "subnet-overlap".to_owned();
+        explanation.summary = format!("{name}: {text}");
+        explanation.advice.push(advice.to_owned());
     } else {
-        told.summary = format!("{name} is well: {text}");
-        told.well = true;
+        explanation.summary = format!("{name} is healthy: {text}");
+        explanation.well = true;
     }
-    told.name = name;
+    explanation.name = name;
     explained
 }

@@ -1,4 +1,4 @@
-//! Why a node is as it is: whether it is heard, what it holds, and what keeps tasks away from it.
+//! Explains a node: reachability, availability, problems, reservations and tasks.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use swarm_manager::orchestrator::view::{availability, is_lost};
 use swarm_proto::size;
 use swarm_proto::v1::{Node, NodeAvailability, NodeState};
 
-use super::service::runs;
+use super::service::is_running;
 use super::{Explained, View, advice_for, bad, good};
-use crate::words::{self, count, lasting};
+use crate::display::{self, count, for_duration};
 
-/// Names of tasks in one line.
+/// Maximum number of task names per line.
 const TASKS_SHOWN: usize = 8;
 
-/// "silent", in words for a person.
+/// Returns a readable reason why a node is down.
 pub(crate) fn why_down(node: &Node) -> &'static str {
     let status = node.status.as_ref();
     match status.map_or("", |status| status.message.as_str()) {
         "left" => "it has left the swarm",
         _ => {
-            "no manager hears its agent: the machine or its swarmd is off, or the network between them is cut"
+            "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers"
         }
     }
 }
@@ -28,25 +28,25 @@ pub(crate) fn why_down(node: &Node) -> &'static str {
 pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
     let name = node.hostname().to_owned();
     let mut explained = Explained::default();
-    let told = &mut explained.explanation;
+    let explanation = &mut explained.explanation;
     let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
     let tasks: Vec<String> = (view.state.tasks_on_node(&node.id))
-        .filter(|task| runs(task))
-        .map(|task| words::task(view.state, task))
+        .filter(|task| is_running(task))
+        .map(|task| display::task(view.state, task))
         .collect();
     let state = node.status.as_ref().map(|status| status.state());
-    let wish = availability(node);
+    let desired = availability(node);
     if is_lost(node) {
-        let text = format!("is down{}: {}", lasting(since, view.now), why_down(node));
-        told.summary = format!("{name} {text}");
-        told.code = "node-down".to_owned();
-        told.advice.push(advice_for("node-down", "", ""));
-        told.parts.push(bad("state", text, Vec::new()));
+        let text = format!("is down{}: {}", for_duration(since, view.now), why_down(node));
+        explanation.summary = format!("{name} {text}");
+        explanation.code = "node-down".to_owned();
+        explanation.advice.push(advice_for("node-down", "", ""));
+        explanation.parts.push(bad("state", text, Vec::new()));
     } else if state == Some(NodeState::Ready) {
         let tasks = count(tasks.len(), "task");
-        told.parts
-            .push(good("state", "is ready: its agent is heard"));
-        (told.summary, told.code) = match wish {
+        explanation.parts
+            .push(good("state", "ready: the managers receive its heartbeats"));
+        (explanation.summary, explanation.code) = match desired {
             NodeAvailability::Active => {
                 (format!("{name} is ready, and runs {tasks}"), String::new())
             }
@@ -55,38 +55,38 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
                 "paused".to_owned(),
             ),
             NodeAvailability::Drain => (
-                format!("{name} is drained: its tasks have gone elsewhere"),
+                format!("{name} is drained: its tasks move to other nodes"),
                 "drained".to_owned(),
             ),
         };
     } else {
-        told.summary = format!("{name} was never heard of");
-        told.code = "node-down".to_owned();
-        told.parts
-            .push(bad("state", "its agent was never heard", Vec::new()));
+        explanation.summary = format!("{name} has never connected");
+        explanation.code = "node-down".to_owned();
+        explanation.parts
+            .push(bad("state", "its agent has never sent a heartbeat", Vec::new()));
     }
-    if wish != NodeAvailability::Active {
-        let text = match wish {
+    if desired != NodeAvailability::Active {
+        let text = match desired {
             NodeAvailability::Pause => "pause: no new tasks",
             _ => "drain: no tasks",
         };
-        told.parts.push(bad("availability", text, Vec::new()));
-        told.advice.push(format!(
-            "`swarm node update --availability active {name}` gives it tasks again"
+        explanation.parts.push(bad("availability", text, Vec::new()));
+        explanation.advice.push(format!(
+            "`swarm node update --availability active {name}` lets it accept tasks again"
         ));
     }
     let problems = node.description.iter().flat_map(|known| &known.problems);
     for problem in problems {
-        if told.code.is_empty() {
-            told.code = "node-problem".to_owned();
-            told.summary = format!("{name} is ready, but {problem}");
+        if explanation.code.is_empty() {
+            explanation.code = "node-problem".to_owned();
+            explanation.summary = format!("{name} is ready, but {problem}");
         }
-        told.parts.push(bad("problem", problem, Vec::new()));
+        explanation.parts.push(bad("problem", problem, Vec::new()));
     }
     let description = node.description.clone().unwrap_or_default();
     if let Some(all) = description.resources {
         let (mut cpus, mut memory) = (0, 0);
-        for task in view.state.tasks_on_node(&node.id).filter(|task| runs(task)) {
+        for task in view.state.tasks_on_node(&node.id).filter(|task| is_running(task)) {
             let resources = task.spec.as_ref().and_then(|spec| spec.resources);
             let reserved = resources.and_then(|resources| resources.reservations);
             let reserved = reserved.unwrap_or_default();
@@ -101,13 +101,13 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
             size::show(memory),
             size::show(all.memory_bytes)
         );
-        told.parts.push(good("reserved", text));
+        explanation.parts.push(good("reserved", text));
     }
     if !tasks.is_empty() {
-        told.parts
-            .push(good("tasks", words::few(&tasks, TASKS_SHOWN)));
+        explanation.parts
+            .push(good("tasks", display::short_list(&tasks, TASKS_SHOWN)));
     }
-    told.well = told.code.is_empty();
-    told.name = name;
+    explanation.well = explanation.code.is_empty();
+    explanation.name = name;
     explained
 }

@@ -1,4 +1,4 @@
-//! One replica's place in a service: the task that has it, and those that failed there before.
+//! Explains one slot of a service: its current task and the earlier tasks that failed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,50 +11,50 @@ use swarm_manager::orchestrator::view::{
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, Task, TaskState, TaskStatus};
 
-use super::{Explained, Said, View, advice_for, bad, good, service};
-use crate::words::{self, count, lasting, span};
+use super::{Explained, LogSource, View, advice_for, bad, good, spec};
+use crate::display::{self, count, for_duration, format_duration};
 
-/// A task that has run for so long after a restart works.
-const PROVEN: Duration = Duration::from_secs(60);
-/// Failed attempts that are told.
+/// Uptime after which a restarted task counts as healthy.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// Maximum number of failed attempts shown.
 const ATTEMPTS_SHOWN: usize = 3;
-/// Nodes that are told of a task that none takes; the rest is counted.
+/// Maximum number of lines about nodes in a placement explanation.
 const NODES_SHOWN: usize = 12;
 
-/// The cause of a service whose program ends although it should go on.
+/// Reason code for a service whose program exits successfully instead of staying up.
 pub(super) const ENDED: &str = "ended";
 
-/// How it is with a place.
+/// The state of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Situation {
-    /// It is as it should be.
-    pub well: bool,
-    /// It runs now, well or not.
+pub struct ReplicaState {
+    /// Whether the replica is in its desired state.
+    pub healthy: bool,
+    /// Whether a task is running, healthy or not.
     pub runs: bool,
-    /// Of the cause; empty if all is well.
+    /// The reason code; empty if healthy.
     pub code: String,
-    /// The cause in few words, without times: "exit code 1"; empty if all is well.
+    /// A short cause without durations, such as "exit code 1"; empty if healthy.
     pub brief: String,
-    /// As after the task's name: "runs on h1 for 5 min".
+    /// The text that follows the task's name, such as "runs on h1 for 5 min".
     pub text: String,
 }
 
-impl Situation {
-    /// It goes on by itself: nobody has to do anything.
+impl ReplicaState {
+    /// Returns whether the state resolves without user action.
     #[must_use]
-    pub fn passes(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         ["starting", "replacing", "stopping", "pending"].contains(&self.code.as_str())
     }
 
-    fn well(text: String) -> Self {
+    fn healthy(text: String) -> Self {
         Self {
-            well: true,
+            healthy: true,
             text,
             ..Self::default()
         }
     }
 
-    fn bad(code: &str, brief: &str, text: String) -> Self {
+    fn problem(code: &str, brief: &str, text: String) -> Self {
         Self {
             code: code.to_owned(),
             brief: brief.to_owned(),
@@ -64,14 +64,14 @@ impl Situation {
     }
 }
 
-/// In the order in which they were made.
+/// Sorts tasks by creation time, oldest first.
 pub(crate) fn by_age<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> Vec<&'a Arc<Task>> {
     let mut tasks: Vec<_> = tasks.into_iter().collect();
     tasks.sort_by_key(|task| (created_at(task), task.restarts, task.id.clone()));
     tasks
 }
 
-/// The task that has the place.
+/// Returns the slot's current task.
 fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
     let mut newest_first = tasks.iter().rev();
     newest_first
@@ -79,22 +79,22 @@ fn current<'a>(tasks: &[&'a Arc<Task>]) -> Option<&'a Arc<Task>> {
         .copied()
 }
 
-/// Tasks that failed there, the last one first.
+/// Returns the slot's failed tasks, newest first.
 fn failures<'a>(tasks: &[&'a Arc<Task>]) -> Vec<&'a Arc<Task>> {
-    // The tasks of a job are to end.
+    // A job's tasks are expected to complete.
     let is_right = |task: &Task| task.state() == TaskState::Complete && task.run > 0;
     let failed = |task: &&&Arc<Task>| ended_by_itself(task) && !is_right(task);
     tasks.iter().rev().filter(failed).copied().collect()
 }
 
-/// How it is with the place of these tasks, oldest first.
-pub(crate) fn situation(view: &View<'_>, tasks: &[&Arc<Task>]) -> Situation {
+/// Computes a replica's state from its tasks, which are ordered oldest first.
+pub(crate) fn replica_state(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
     let failed = failures(tasks);
     let Some(task) = current(tasks) else {
-        return at_rest(view, tasks);
+        return without_task(view, tasks);
     };
     let node = view.state.node(&task.node_id);
-    let host = words::host(view.state, &task.node_id);
+    let host = display::host(view.state, &task.node_id);
     if let Some(node) = node.filter(|node| is_lost(node)) {
         let since = node.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
         let kept = match kept_until(view.state, task, view.now) {
@@ -103,22 +103,22 @@ pub(crate) fn situation(view: &View<'_>, tasks: &[&Arc<Task>]) -> Situation {
                 "; it is kept (--on-silence) until the node is back, drained or removed".to_owned()
             }
             Some(until) => format!(
-                "; it is waited for, and replaced in {}",
-                span(until - view.now)
+                "; it is replaced in {} unless the node returns",
+                format_duration(until - view.now)
             ),
         };
         let text = format!(
             "is on {host}, which is down{}{kept}",
-            lasting(since, view.now)
+            for_duration(since, view.now)
         );
-        return Situation::bad("node-down", "its node is down", text);
+        return ReplicaState::problem("node-down", "its node is down", text);
     }
-    let now = match task.state() {
+    let current_state = match task.state() {
         TaskState::Running => return running(view, task, host, &failed),
         TaskState::New | TaskState::Pending => waiting(view, task, &failed),
-        _ => beginning(view, task, host, &failed),
+        _ => starting(view, task, host, &failed),
     };
-    // The task that it is to replace may still serve.
+    // The task being replaced may still be serving.
     let serves = |old: &&Arc<Task>| {
         is_wanted(old)
             && is_good(old)
@@ -127,101 +127,101 @@ pub(crate) fn situation(view: &View<'_>, tasks: &[&Arc<Task>]) -> Situation {
                 .node(&old.node_id)
                 .is_some_and(|node| !is_lost(node))
     };
-    Situation {
+    ReplicaState {
         runs: tasks.iter().any(serves),
-        ..now
+        ..current_state
     }
 }
 
-fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> Situation {
+fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> ReplicaState {
     let since = task.running_since.as_ref();
-    let lasting = lasting(since, view.now);
+    let elapsed = for_duration(since, view.now);
     if !is_good(task) {
         let results = task.status.as_ref().map(|status| &status.health_results);
         let last = results.and_then(|results| results.last());
-        let said = last.map_or_else(String::new, |last| {
-            format!(": the last check ended with {}", last.exit_code)
+        let last_check = last.map_or_else(String::new, |last| {
+            format!(": the last check exited with code {}", last.exit_code)
         });
         let brief = "its health check has not passed";
-        let text = format!("runs on {host}{lasting}, but {brief}{said}");
-        return Situation {
+        let text = format!("runs on {host}{elapsed}, but {brief}{last_check}");
+        return ReplicaState {
             runs: true,
-            ..Situation::bad("unhealthy", brief, text)
+            ..ReplicaState::problem("unhealthy", brief, text)
         };
     }
     let ran = since.map_or(Duration::MAX, |since| {
         view.now.saturating_sub(since_epoch(since))
     });
-    let text = format!("runs on {host}{lasting}");
-    let now = match failed.first() {
-        Some(last) if task.restarts > 0 && ran < PROVEN => again(task, last, &text),
-        _ => Situation::well(text),
+    let text = format!("runs on {host}{elapsed}");
+    let current_state = match failed.first() {
+        Some(last) if task.restarts > 0 && ran < STABLE_AFTER => restarted(task, last, &text),
+        _ => ReplicaState::healthy(text),
     };
-    Situation { runs: true, ..now }
+    ReplicaState { runs: true, ..current_state }
 }
 
-/// Something that may end as those before it did.
-fn again(task: &Task, last: &Task, text: &str) -> Situation {
+/// Describes a restarted task that may fail as its predecessors did.
+fn restarted(task: &Task, last: &Task, text: &str) -> ReplicaState {
     let (code, how) = ending(last);
     let text = format!("{text}, after {}: {how}", in_a_row(task));
-    Situation::bad(&code, &how, text)
+    ReplicaState::problem(&code, &how, text)
 }
 
-/// It has no node yet.
-fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> Situation {
+/// Describes a task that has no node yet.
+fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> ReplicaState {
     let status = task.status.as_ref();
     let Some(reason) = status.and_then(|status| status.reason.as_ref()) else {
         return match failed.first() {
-            Some(last) if held_for(view, task).is_some() => between(view, task, last),
+            Some(last) if restart_delay_left(view, task).is_some() => delayed(view, task, last),
             _ => {
-                let text = "waits for the managers to find a node".to_owned();
-                Situation::bad("pending", "waits for a node", text)
+                let text = "is waiting to be scheduled".to_owned();
+                ReplicaState::problem("pending", "waiting for a node", text)
             }
         };
     };
     let message = &reason.message;
     match (reason.code.as_str(), failed.first()) {
-        (RESTART_DELAYED, Some(last)) => between(view, task, last),
-        (WAITS_FOR_SERVICE, _) => Situation::bad(&reason.code, message, message.clone()),
+        (RESTART_DELAYED, Some(last)) => delayed(view, task, last),
+        (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),
         _ => {
-            let lasting = lasting(reason.since.as_ref(), view.now);
-            Situation::bad(&reason.code, message, format!("waits{lasting}: {message}"))
+            let elapsed = for_duration(reason.since.as_ref(), view.now);
+            ReplicaState::problem(&reason.code, message, format!("has been waiting{elapsed}: {message}"))
         }
     }
 }
 
-/// It has a node, and does not run yet.
-fn beginning(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> Situation {
+/// Describes a task that is assigned to a node but not running yet.
+fn starting(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> ReplicaState {
     if let Some(last) = failed.first()
-        && held_for(view, task).is_some()
+        && restart_delay_left(view, task).is_some()
     {
-        return between(view, task, last);
+        return delayed(view, task, last);
     }
     let status = task.status.clone().unwrap_or_default();
     if task.desired_state() < TaskState::Running && status.state() >= TaskState::Ready {
-        let text = format!("is ready on {host}, and waits until the one before it has ended");
-        return Situation::bad("replacing", "waits for the one before it", text);
+        let text = format!("is ready on {host}, waiting for the previous task to stop");
+        return ReplicaState::problem("replacing", "waiting for the previous task", text);
     }
     let doing = match status.message.as_str() {
         "" => "is being prepared",
         message => message,
     };
     let text = format!(
-        "starts on {host}: {doing}{}",
-        lasting(status.timestamp.as_ref(), view.now)
+        "is starting on {host}: {doing}{}",
+        for_duration(status.timestamp.as_ref(), view.now)
     );
     match failed.first().filter(|_| task.restarts > 0) {
-        Some(last) => again(task, last, &text),
-        None => Situation::bad("starting", doing, text),
+        Some(last) => restarted(task, last, &text),
+        None => ReplicaState::problem("starting", doing, text),
     }
 }
 
-/// The one before has failed, and this one waits for its time.
-fn between(view: &View<'_>, task: &Task, last: &Task) -> Situation {
+/// Describes a task that is waiting out the restart delay after a failure.
+fn delayed(view: &View<'_>, task: &Task, last: &Task) -> ReplicaState {
     let (code, how) = ending(last);
-    let when = held_for(view, task).map_or_else(
-        || "at once".to_owned(),
-        |left| format!("in {}", span(left + Duration::from_secs(1))),
+    let when = restart_delay_left(view, task).map_or_else(
+        || "now".to_owned(),
+        |left| format!("in {}", format_duration(left + Duration::from_secs(1))),
     );
     let began = last.running_since.is_some() || exit_code(last).is_some();
     let verb = match began || [ENDED, "unhealthy"].contains(&code.as_str()) {
@@ -229,34 +229,34 @@ fn between(view: &View<'_>, task: &Task, last: &Task) -> Situation {
         false => "could not be started",
     };
     let text = format!(
-        "{verb}: {how}; is tried again {when}, after {}",
+        "{verb}: {how}; retrying {when}, after {}",
         in_a_row(task)
     );
-    Situation::bad(&code, &how, text)
+    ReplicaState::problem(&code, &how, text)
 }
 
-/// No task has the place, and none is to have it.
-fn at_rest(view: &View<'_>, tasks: &[&Arc<Task>]) -> Situation {
+/// Describes a slot that has no current task.
+fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
     let Some(last) = tasks.last() else {
-        return Situation::bad("pending", "is not there yet", "is not there yet".to_owned());
+        return ReplicaState::problem("pending", "has not been created yet", "has not been created yet".to_owned());
     };
     if !has_ended(last) {
-        let host = words::host(view.state, &last.node_id);
+        let host = display::host(view.state, &last.node_id);
         let text = format!("is being stopped on {host}");
-        return Situation::bad("stopping", "is being stopped", text);
+        return ReplicaState::problem("stopping", "is being stopped", text);
     }
     let (code, how) = ending(last);
     let policy = last.spec.as_ref().and_then(|spec| spec.restart);
     match last.state() {
-        TaskState::Complete => Situation::well("has ended well".to_owned()),
+        TaskState::Complete => ReplicaState::healthy("completed successfully".to_owned()),
         TaskState::Failed | TaskState::Rejected => {
             let why = gave_up(&policy.unwrap_or_default());
-            let text = format!("ended: {how}; is not started again: {why}");
-            Situation::bad(&code, &how, text)
+            let text = format!("ended: {how}; will not be restarted: {why}");
+            ReplicaState::problem(&code, &how, text)
         }
         _ => {
-            let text = "waits for the managers to start it again".to_owned();
-            Situation::bad("pending", "waits to be started", text)
+            let text = "is waiting to be restarted".to_owned();
+            ReplicaState::problem("pending", "waiting to be started", text)
         }
     }
 }
@@ -265,11 +265,11 @@ fn gave_up(policy: &RestartPolicy) -> String {
     match (policy.condition(), policy.max_attempts) {
         (RestartCondition::None, _) => "its restart condition is none".to_owned(),
         (_, 0) => "the managers have not decided yet".to_owned(),
-        (_, most) => format!("it may be restarted {} only", count(most as usize, "time")),
+        (_, most) => format!("its restart policy allows only {}", count(most as usize, "attempt")),
     }
 }
 
-/// "3 restarts in a row"
+/// Formats a task's restart count, such as "3 restarts in a row".
 fn in_a_row(task: &Task) -> String {
     match task.restarts {
         0 | 1 => "1 restart".to_owned(),
@@ -277,8 +277,8 @@ fn in_a_row(task: &Task) -> String {
     }
 }
 
-/// How long it is held back still.
-fn held_for(view: &View<'_>, task: &Task) -> Option<Duration> {
+/// Returns the remaining restart delay, if any.
+fn restart_delay_left(view: &View<'_>, task: &Task) -> Option<Duration> {
     let at = since_epoch(task.not_before.as_ref()?);
     let left = at.saturating_sub(view.now);
     (task.desired_state() < TaskState::Running && !left.is_zero()).then_some(left)
@@ -290,14 +290,14 @@ fn exit_code(task: &Task) -> Option<i32> {
     (container.exit_code != 0).then_some(container.exit_code)
 }
 
-/// Code and words of how a task has ended.
+/// Returns the reason code and description of how a task ended.
 pub(crate) fn ending(task: &Task) -> (String, String) {
     let none = TaskStatus::default();
     let status = task.status.as_ref().unwrap_or(&none);
     if task.state() == TaskState::Complete {
         return (
             ENDED.to_owned(),
-            "it ended by itself, without an error".to_owned(),
+            "it exited with code 0".to_owned(),
         );
     }
     let code = status.reason.as_ref().map_or("", |reason| &reason.code);
@@ -314,46 +314,47 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
     (code.to_owned(), how)
 }
 
-/// What the situation goes by: each node, or each attempt; and whose last lines say more.
+/// Returns detail lines (one per group of nodes, or per failed attempt), and the node and task IDs
+/// of a log that may show the cause.
 pub(crate) fn details(
     view: &View<'_>,
     tasks: &[&Arc<Task>],
-    situation: &Situation,
+    replica_state: &ReplicaState,
 ) -> (Vec<String>, Option<(String, String)>) {
-    if situation.well {
+    if replica_state.healthy {
         return Default::default();
     }
     let task = current(tasks);
-    if let Some(task) = task.filter(|_| situation.code == "no-suitable-node") {
+    if let Some(task) = task.filter(|_| replica_state.code == "no-suitable-node") {
         return (nodes(view, task), None);
     }
     let mut lines = Vec::new();
     let results = task.and_then(|task| Some(&task.status.as_ref()?.health_results));
     let checks = results.into_iter().flatten().rev().take(ATTEMPTS_SHOWN);
     lines.extend(checks.map(|check| {
-        let said = check.output.lines().rfind(|line| !line.trim().is_empty());
+        let output = check.output.lines().rfind(|line| !line.trim().is_empty());
         format!(
-            "check ended with {}: {}",
+            "health check exited with code {}: {}",
             check.exit_code,
-            said.unwrap_or("it wrote nothing")
+            output.unwrap_or("no output")
         )
     }));
     let failed = failures(tasks);
     lines.extend(failed.iter().take(ATTEMPTS_SHOWN).map(|task| {
-        let ago = span(view.now.saturating_sub(updated_at(task)));
+        let ago = format_duration(view.now.saturating_sub(updated_at(task)));
         let on = match task.node_id.as_str() {
             "" => String::new(),
-            node => format!(" on {}", words::host(view.state, node)),
+            node => format!(" on {}", display::host(view.state, node)),
         };
         format!("{ago} ago{on}: {}", ending(task).1)
     }));
-    // Whatever has run may have said why it ended.
+    // A task that ran may have logged why it exited.
     let ran = failed.iter().find(|task| exit_code(task).is_some());
-    let said = ran.map(|task| (task.node_id.clone(), task.id.clone()));
-    (lines, said)
+    let log_source = ran.map(|task| (task.node_id.clone(), task.id.clone()));
+    (lines, log_source)
 }
 
-/// As much of a new task of this service as the scheduler looks at.
+/// Builds a placeholder task of `service` with the fields that the scheduler reads.
 pub(super) fn next_task(service: &Service) -> Task {
     Task {
         service_id: service.id.clone(),
@@ -362,13 +363,13 @@ pub(super) fn next_task(service: &Service) -> Task {
     }
 }
 
-/// Each node with its reason; those with the same one together.
+/// Lists why each node cannot run `task`, grouping nodes with the same reason.
 pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
     let mut by_reason: Vec<(String, Vec<String>)> = Vec::new();
-    let mut asked = view.scheduler().obstacles(task);
-    asked.sort_by_key(|(node, _)| node.hostname());
-    for (node, reason) in asked {
-        let reason = reason.unwrap_or_else(|| "there is room for it".to_owned());
+    let mut obstacles = view.scheduler().obstacles(task);
+    obstacles.sort_by_key(|(node, _)| node.hostname());
+    for (node, reason) in obstacles {
+        let reason = reason.unwrap_or_else(|| "eligible".to_owned());
         let host = node.hostname().to_owned();
         match by_reason.iter_mut().find(|(known, _)| *known == reason) {
             Some((_, hosts)) => hosts.push(host),
@@ -377,7 +378,7 @@ pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
     }
     let more = by_reason.len().saturating_sub(NODES_SHOWN);
     let mut lines: Vec<String> = (by_reason.iter().take(NODES_SHOWN))
-        .map(|(reason, hosts)| format!("{}: {reason}", words::few(hosts, 4)))
+        .map(|(reason, hosts)| format!("{}: {reason}", display::short_list(hosts, 4)))
         .collect();
     if more > 0 {
         lines.push(format!("and {more} more reasons"));
@@ -385,8 +386,8 @@ pub(super) fn nodes(view: &View<'_>, task: &Task) -> Vec<String> {
     lines
 }
 
-/// All tasks of the place that a task has or had.
-fn place<'a>(view: &View<'a>, task: &Task) -> Vec<&'a Arc<Task>> {
+/// Returns all tasks in the same slot as `task`, oldest first.
+fn slot_tasks<'a>(view: &View<'a>, task: &Task) -> Vec<&'a Arc<Task>> {
     let same = |other: &&Arc<Task>| {
         other.slot == task.slot
             && other.run == task.run
@@ -398,92 +399,92 @@ fn place<'a>(view: &View<'a>, task: &Task) -> Vec<&'a Arc<Task>> {
 /// Explains one task.
 pub(super) fn explain(view: &View<'_>, task: &Arc<Task>) -> Explained {
     let mut explained = Explained::default();
-    let name = words::task(view.state, task);
+    let name = display::task(view.state, task);
     let service = view.state.service(&task.service_id);
     let parts = &mut explained.explanation.parts;
     if let Some(service) = service {
-        parts.push(service::wanted(view, service));
+        parts.push(spec::summary(view, service));
         if task.spec_version != service.spec_version {
-            let text = "it was made from an earlier version of the service";
+            let text = "it was created from an earlier version of the service";
             parts.push(good("version", text));
         }
     }
     let tasks = match service {
-        Some(_) => place(view, task),
+        Some(_) => slot_tasks(view, task),
         None => vec![task],
     };
-    let has_place = current(&tasks).is_none_or(|current| current.id == task.id);
-    if !has_place {
+    let is_current = current(&tasks).is_none_or(|current| current.id == task.id);
+    if !is_current {
         let (_, how) = ending(task);
-        let ago = span(view.now.saturating_sub(updated_at(task)));
-        let host = words::host(view.state, &task.node_id);
+        let ago = format_duration(view.now.saturating_sub(updated_at(task)));
+        let host = display::host(view.state, &task.node_id);
         let summary = match ended_by_itself(task) {
             true => format!("{name} on {host} ended {ago} ago: {how}"),
-            false => format!("{name} on {host} was stopped {ago} ago: another task has its place"),
+            false => format!("{name} on {host} was stopped {ago} ago: another task replaced it"),
         };
-        let now = situation(view, &tasks);
-        let (lines, _) = details(view, &tasks, &now);
+        let current_state = replica_state(view, &tasks);
+        let (lines, _) = details(view, &tasks, &current_state);
         parts.push(good("then", summary.clone()));
-        parts.push(match now.well {
-            true => good("now", format!("{name} {}", now.text)),
-            false => bad("now", format!("{name} {}", now.text), lines),
+        parts.push(match current_state.healthy {
+            true => good("now", format!("{name} {}", current_state.text)),
+            false => bad("now", format!("{name} {}", current_state.text), lines),
         });
-        explained.explanation.well = now.well;
+        explained.explanation.well = current_state.healthy;
         explained.explanation.summary = summary;
         explained.explanation.name = name;
-        explained.said = exit_code(task).map(|_| Said {
+        explained.log_source = exit_code(task).map(|_| LogSource {
             node_id: task.node_id.clone(),
             task_id: task.id.clone(),
             part: explained.explanation.parts.len() - 2,
         });
         return explained;
     }
-    let now = situation(view, &tasks);
+    let current_state = replica_state(view, &tasks);
     if !task.node_id.is_empty() {
-        let ago = lasting(
+        let ago = for_duration(
             task.meta.as_ref().and_then(|meta| meta.created_at.as_ref()),
             view.now,
         );
-        let host = words::host(view.state, &task.node_id);
+        let host = display::host(view.state, &task.node_id);
         let mut placed = good("node", format!("{host}{ago}"));
-        // As the others are now: what was so then, nobody remembers.
-        // By the service's newest spec, since constraints change without a new task.
+        // Other nodes are judged as they are now: their state at scheduling time is not recorded.
+        // The service's newest spec is used, since constraints can change without a new task.
         let newest = service.and_then(|service| next_task(service).spec);
-        let asked = Task {
+        let probe = Task {
             spec: newest.or_else(|| task.spec.clone()),
             ..Task::clone(task)
         };
-        let others = view.scheduler().obstacles(&asked).into_iter();
+        let others = view.scheduler().obstacles(&probe).into_iter();
         let others = others.filter(|(node, _)| node.id != task.node_id);
         placed.lines = others
             .take(NODES_SHOWN)
             .map(|(node, reason)| {
-                let reason = reason.unwrap_or_else(|| "it would do, too".to_owned());
+                let reason = reason.unwrap_or_else(|| "also eligible".to_owned());
                 format!("{}: {reason}", node.hostname())
             })
             .collect();
         parts.push(placed);
     }
-    let (lines, said) = details(view, &tasks, &now);
-    parts.push(match now.well {
-        true => good("state", now.text.clone()),
-        false => bad("state", now.text.clone(), lines),
+    let (lines, log_source) = details(view, &tasks, &current_state);
+    parts.push(match current_state.healthy {
+        true => good("state", current_state.text.clone()),
+        false => bad("state", current_state.text.clone(), lines),
     });
     let part = parts.len() - 1;
-    explained.said = said.map(|(node_id, task_id)| Said {
+    explained.log_source = log_source.map(|(node_id, task_id)| LogSource {
         node_id,
         task_id,
         part,
     });
     let of = service.map_or("SERVICE", |service| service.name());
-    let advice = advice_for(&now.code, of, &now.text);
+    let advice = advice_for(&current_state.code, of, &current_state.text);
     explained
         .explanation
         .advice
         .extend(Some(advice).filter(|advice| !advice.is_empty()));
-    explained.explanation.summary = format!("{name} {}", now.text);
-    explained.explanation.well = now.well;
-    explained.explanation.code = now.code;
+    explained.explanation.summary = format!("{name} {}", current_state.text);
+    explained.explanation.well = current_state.healthy;
+    explained.explanation.code = current_state.code;
     explained.explanation.name = name;
     explained
 }

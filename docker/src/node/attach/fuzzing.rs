@@ -1,31 +1,31 @@
-//! Streams both ways, cut into pieces in any way: see [`crate::fuzzing`].
+//! Fuzzes attached streams with arbitrary chunk boundaries. See [`crate::fuzzing`].
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-/// Bytes on their way to and from the client: so few that each side waits for the other.
+/// Buffer size between client and server, small enough to cause backpressure.
 const BUFFER: usize = 48;
-/// Keys with which the client may leave.
+/// The detach key sequence.
 const KEYS: &[u8] = b"\x10\x11";
 
-/// What happens, in order.
+/// The client's input chunks and the process's output chunks, in order.
 #[derive(Default)]
 struct Script {
     typed: Vec<Bytes>,
-    said: Vec<(Channel, Bytes)>,
+    emitted: Vec<(Channel, Bytes)>,
 }
 
 impl Script {
-    /// Pieces, each after a byte that says whose it is and how long.
+    /// Parses chunks, each preceded by a byte that gives its stream and length.
     fn parse(mut data: &[u8]) -> Self {
         let mut script = Self::default();
         while let Some((head, rest)) = data.split_first() {
             let (piece, rest) = rest.split_at(usize::from(head >> 2).min(rest.len()));
             let piece = Bytes::copy_from_slice(piece);
             match head & 3 {
-                0 => script.said.push((Channel::Stdout, piece)),
-                1 => script.said.push((Channel::Stderr, piece)),
+                0 => script.emitted.push((Channel::Stdout, piece)),
+                1 => script.emitted.push((Channel::Stderr, piece)),
                 _ => script.typed.push(piece),
             }
             data = rest;
@@ -34,8 +34,8 @@ impl Script {
     }
 }
 
-/// A process and a client, whose first byte says what is passed between them: each gets all that the other has sent, in
-/// order, however it was cut into pieces. The end of the input is not that of the output.
+/// Checks that a process and a client each receive all of the other's data in order, however it is
+/// chunked, and that output continues after input ends. The first byte selects the streams.
 pub fn docker_stream(data: &[u8]) {
     let Some((flags, rest)) = data.split_first() else {
         return;
@@ -53,7 +53,7 @@ pub fn docker_stream(data: &[u8]) {
     let runtime = runtime.expect("a runtime can be made");
     let (received, taken) = runtime.block_on(play(&script, streams.clone()));
 
-    let mut escape = Escape {
+    let mut escape = DetachDetector {
         keys: streams.detach_keys.clone(),
         seen: 0,
     };
@@ -63,9 +63,9 @@ pub fn docker_stream(data: &[u8]) {
     } else {
         assert!(taken.is_empty());
     }
-    // Who leaves may miss the end.
+    // A client that detaches may miss the end of the output.
     let complete = !(left && streams.stdin);
-    let wanted = script.said.iter().filter(|(channel, _)| match channel {
+    let wanted = script.emitted.iter().filter(|(channel, _)| match channel {
         Channel::Stdout => streams.stdout,
         Channel::Stderr => streams.stderr,
     });
@@ -82,12 +82,12 @@ pub fn docker_stream(data: &[u8]) {
     }
 }
 
-/// What the client has received, and what the process has.
+/// Runs the script. Returns the bytes received by the client and by the process.
 async fn play(script: &Script, streams: Streams) -> (Vec<u8>, Vec<u8>) {
     let (client, ours) = tokio::io::duplex(BUFFER);
     let (mut reader, mut writer) = tokio::io::split(client);
     let (input, mut typed) = mpsc::channel(1);
-    let (said, output) = mpsc::channel(1);
+    let (emitted, output) = mpsc::channel(1);
     let session = ExecSession {
         pid: 1,
         input,
@@ -96,7 +96,7 @@ async fn play(script: &Script, streams: Streams) -> (Vec<u8>, Vec<u8>) {
     let stdin = streams.stdin;
     let typing = async {
         for piece in &script.typed {
-            // The stream may have ended: the client has left, or the process has.
+            // The stream may be closed because the client detached or the process exited.
             if writer.write_all(piece).await.is_err() {
                 return;
             }
@@ -118,33 +118,33 @@ async fn play(script: &Script, streams: Streams) -> (Vec<u8>, Vec<u8>) {
             match next {
                 ExecInput::Stdin(data) => all.extend_from_slice(&data),
                 ExecInput::Close => drop(closed.take()),
-                ExecInput::Resize(..) => unreachable!("nobody resizes"),
+                ExecInput::Resize(..) => unreachable!("the script never resizes"),
             }
         }
         all
     };
-    let saying = async move {
-        for (channel, piece) in &script.said {
+    let emitting = async move {
+        for (channel, piece) in &script.emitted {
             let piece = match channel {
                 Channel::Stdout => ExecOutput::Stdout(piece.clone()),
                 Channel::Stderr => ExecOutput::Stderr(piece.clone()),
             };
-            if said.send(piece).await.is_err() {
+            if emitted.send(piece).await.is_err() {
                 return;
             }
         }
-        // It reads to the end of its input, as `cat` does.
+        // Like `cat`, exit only after the input ends.
         if stdin {
             let _ = input_ended.await;
         }
-        let _ = said.send(ExecOutput::Exit(0)).await;
+        let _ = emitted.send(ExecOutput::Exit(0)).await;
     };
     let passing = pass(Box::new(ours), session, streams);
-    let ((), (), received, taken, ()) = tokio::join!(passing, typing, reading, taking, saying);
+    let ((), (), received, taken, ()) = tokio::join!(passing, typing, reading, taking, emitting);
     (received, taken)
 }
 
-/// Bytes of the frames that are there to their end.
+/// Returns the total length of the complete frames at the start of `data`.
 fn whole_frames(data: &[u8]) -> usize {
     let mut at = 0;
     while let Some(head) = data.get(at..at + 8) {
@@ -157,7 +157,7 @@ fn whole_frames(data: &[u8]) -> usize {
     at
 }
 
-/// As clients read it.
+/// Decodes frames as a client does.
 fn unframed(mut data: &[u8]) -> Vec<(Channel, Bytes)> {
     let mut all = Vec::new();
     while !data.is_empty() {
@@ -177,7 +177,7 @@ fn unframed(mut data: &[u8]) -> Vec<(Channel, Bytes)> {
 
 /// Valid inputs.
 pub mod seeds {
-    /// For [`super::docker_stream`].
+    /// Returns seeds for [`super::docker_stream`].
     #[must_use]
     pub fn docker_stream() -> Vec<Vec<u8>> {
         let piece = |whose: u8, text: &[u8]| [&[whose | (text.len() as u8) << 2], text].concat();

@@ -1,6 +1,6 @@
 use super::*;
 
-/// As an image with an entrypoint of its own has it.
+/// Returns the configuration of an image that has an entrypoint.
 fn image() -> Value {
     json!({
         "Env": ["PATH=/bin", "V=1"], "Entrypoint": ["/entry"], "Cmd": ["serve"], "WorkingDir": "/srv",
@@ -11,11 +11,11 @@ fn image() -> Value {
 fn made(given: Value) -> Result<Container, String> {
     let made = container("/web", &given, &image());
     made.map(|new| new.container)
-        .map_err(|refusal| refusal.message)
+        .map_err(|error| error.message)
 }
 
 #[test]
-fn what_a_client_leaves_out_is_the_images() {
+fn the_image_supplies_omitted_settings() {
     let container = made(json!({
         "Image": "nginx", "Env": ["V=2", "GONE"], "Cmd": null, "Labels": {"a": "b"}, "Volumes": {"/own": {}},
         "HostConfig": {"NetworkMode": "default"}, "NetworkingConfig": {"EndpointsConfig": {"default": {}}},
@@ -27,7 +27,7 @@ fn what_a_client_leaves_out_is_the_images() {
     assert_eq!(spec.env, ["V=2", "PATH=/bin"]);
     assert_eq!(spec.dir, "/srv");
     assert_eq!(spec.labels.len(), 2);
-    // The image's own are added where the image is.
+    // The image's volumes are added later, by the agent.
     let targets: Vec<_> = spec
         .mounts
         .iter()
@@ -60,7 +60,7 @@ fn a_new_entrypoint_replaces_the_images_arguments_too() {
 }
 
 #[test]
-fn ports_mounts_and_networks_are_understood() {
+fn ports_mounts_and_networks_are_converted() {
     let container = made(json!({
         "Image": "a",
         "HostConfig": {
@@ -102,7 +102,7 @@ fn ports_mounts_and_networks_are_understood() {
 }
 
 #[test]
-fn gpus_are_devices_by_name() {
+fn gpus_become_cdi_device_names() {
     let names = |request: Value| -> Vec<String> {
         let container = made(json!({"Image": "a", "HostConfig": {"DeviceRequests": [request]}}));
         let options = container.unwrap().host.unwrap();
@@ -128,7 +128,7 @@ fn gpus_are_devices_by_name() {
 }
 
 #[test]
-fn what_makes_no_sense_or_is_not_there_is_refused() {
+fn invalid_and_unsupported_options_are_rejected() {
     let with = |host: Value| made(json!({"Image": "a", "HostConfig": host})).unwrap_err();
     assert!(with(json!({"Binds": ["/a"]})).contains("invalid volume specification: '/a'"));
     assert!(with(json!({"Binds": ["/a:/b:fast"]})).contains("invalid mode: fast"));
@@ -140,7 +140,7 @@ fn what_makes_no_sense_or_is_not_there_is_refused() {
     assert!(with(json!({"PortBindings": {"x": []}})).contains("invalid port"));
     assert!(with(json!({"LogConfig": {"Type": "fluentd"}})).contains("fluentd"));
     assert_eq!(made(json!({})).unwrap_err(), "no image was specified");
-    // As the command line sends it when nothing is asked.
+    // The docker CLI sends these values when no flags are given.
     let nothing = json!({"Image": "a", "HostConfig": {"MemorySwappiness": -1, "DeviceRequests": null, "Links": null,
         "LogConfig": {"Type": "", "Config": {}}, "BlkioWeightDevice": [], "MaskedPaths": null, "CapAdd": null}});
     assert!(made(nothing).is_ok());

@@ -1,4 +1,6 @@
-//! Tests of `networks.rs`.
+//! Tests of network lookup and filters.
+
+use serde_json::json;
 
 use super::*;
 
@@ -7,7 +9,7 @@ fn network(name: &str, id: &str) -> Value {
 }
 
 #[test]
-fn a_network_is_found_by_id_then_name_then_beginning() {
+fn a_network_is_found_by_id_then_name_then_id_prefix() {
     let all = [
         network("abc", "x1"),
         network("x1", "abcd"),
@@ -42,19 +44,4 @@ fn networks_are_filtered_as_dockers_are() {
     ] {
         assert!(!passes(other), "{other}");
     }
-}
-
-#[test]
-fn what_an_overlay_cannot_be_is_refused() {
-    let refused = |value: Value| {
-        let given = crate::call::read(value).unwrap();
-        checked(given, "swarm").unwrap_err().message
-    };
-    assert!(refused(json!({"IPAM": {"Driver": "mine"}})).contains("IPAM"));
-    assert!(refused(json!({"ConfigOnly": true})).contains("configuration"));
-    // As the command line sends it.
-    let given = json!({"Driver": "overlay", "Scope": "", "IPAM": {"Driver": "default", "Options": {},
-            "Config": [{"Subnet": "10.50.0.0/16"}]}, "ConfigFrom": null, "Options": {}, "Name": "n"});
-    let spec = checked(crate::call::read(given).unwrap(), "swarm").unwrap();
-    assert_eq!(spec.ipam.unwrap().configs[0].subnet, "10.50.0.0/16");
 }

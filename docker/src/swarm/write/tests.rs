@@ -120,13 +120,13 @@ prop_compose! {
         TaskSpec {
             host: (host != HostOptions::default()).then_some(host),
             log_driver: log.map(|(name, options)| LogDriver { name, options }),
-            // They are among the reservations.
+            // Docker's JSON has these inside the reservations.
             generic_resources: if has_resources && reservations.is_some() { generic } else { BTreeMap::new() },
             container: Some(container),
             resources: has_resources.then_some(ResourceRequirements {
                 limits,
                 reservations,
-                // It is one of the limits.
+                // Docker's JSON has this inside the limits.
                 pids_limit: if limits.is_some() { pids } else { 0 },
             }),
             restart: has_restart.then_some(RestartPolicy { condition, delay, max_attempts, window }),
@@ -197,9 +197,9 @@ prop_compose! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn what_is_written_is_read_back_equal(spec in any_spec()) {
+    fn a_spec_round_trips_through_json(spec in any_spec()) {
         let written = service_spec(&spec);
-        let read = read::service_spec(written.clone()).map_err(|refusal| TestCaseError::fail(refusal.message))?;
+        let read = read::service_spec(written.clone()).map_err(|error| TestCaseError::fail(error.message))?;
         prop_assert_eq!(&read, &spec, "{}", written);
     }
 }
@@ -229,20 +229,20 @@ fn shown(spec: ServiceSpec) -> Value {
 }
 
 #[test]
-fn a_spec_is_told_back_as_it_was_given() {
+fn inspect_returns_a_spec_as_it_was_sent() {
     let given = from_the_command_line();
     let spec = read::service_spec(given.clone()).unwrap();
-    let mut told = shown(spec.clone());
-    let runtime = told["TaskTemplate"]
+    let mut inspected = shown(spec.clone());
+    let runtime = inspected["TaskTemplate"]
         .as_object_mut()
         .unwrap()
         .remove("Runtime");
     assert_eq!(runtime, Some(json!("container")));
-    let container = told["TaskTemplate"]["ContainerSpec"].as_object_mut();
+    let container = inspected["TaskTemplate"]["ContainerSpec"].as_object_mut();
     let isolation = container.unwrap().remove("Isolation");
     assert_eq!(isolation, Some(json!("default")));
-    assert_eq!(told, given);
-    // Again, as an update without a change sends it.
+    assert_eq!(inspected, given);
+    // An update without changes must produce the same spec.
     assert_eq!(read::service_spec(shown(spec.clone())).unwrap(), spec);
 }
 
@@ -256,26 +256,26 @@ fn keys_of_other_clients_are_understood_and_unknown_ones_kept() {
     given["X-Ours"] = json!({"a": 1});
     let spec = read::service_spec(given).unwrap();
     assert_eq!(spec.rollback.unwrap().order(), UpdateOrder::StartFirst);
-    let told = shown(spec);
-    assert_eq!(told["Mode"], json!({"Replicated": {"Replicas": 3}}));
-    assert_eq!(told["X-Ours"], json!({"a": 1}));
-    assert_eq!(told["TaskTemplate"]["Networks"][0]["Target"], "my-net");
-    assert_eq!(told.get("Networks"), None);
+    let inspected = shown(spec);
+    assert_eq!(inspected["Mode"], json!({"Replicated": {"Replicas": 3}}));
+    assert_eq!(inspected["X-Ours"], json!({"a": 1}));
+    assert_eq!(inspected["TaskTemplate"]["Networks"][0]["Target"], "my-net");
+    assert_eq!(inspected.get("Networks"), None);
 }
 
 #[test]
-fn features_that_are_not_there_are_refused_by_name_unless_they_are_empty() {
+fn unsupported_features_are_rejected_by_name_unless_unset() {
     let with = |path: &str, value: Value| {
         let mut given = from_the_command_line();
         *given.pointer_mut("/TaskTemplate/ContainerSpec").unwrap() =
             json!({"Image": "a", path: value});
-        read::service_spec(given).map_err(|refusal| refusal.message)
+        read::service_spec(given).map_err(|error| error.message)
     };
     let nothing = json!({"CredentialSpec": null, "SELinuxContext": null, "NoNewPrivileges": false});
     assert!(with("Privileges", nothing).is_ok());
     assert_eq!(
         with("Configs", json!([{"ConfigName": "s", "Runtime": {"A": 1}}])).unwrap_err(),
-        "a config for the engine is not supported by this engine"
+        "a runtime config is not supported by this engine"
     );
     assert_eq!(
         with("OpenStdin", json!(true)).unwrap_err(),
@@ -284,7 +284,7 @@ fn features_that_are_not_there_are_refused_by_name_unless_they_are_empty() {
 }
 
 #[test]
-fn defaults_are_shown_when_they_are_asked_for() {
+fn defaults_are_shown_on_request() {
     let object = Service {
         spec: Some(read::service_spec(from_the_command_line()).unwrap()),
         update_status: Some(UpdateStatus::default()),
@@ -294,13 +294,13 @@ fn defaults_are_shown_when_they_are_asked_for() {
     let plain = service(&object);
     assert_eq!(plain["Spec"].get("UpdateConfig"), None);
     assert_eq!(plain.get("UpdateStatus"), None);
-    let told = service(&with_defaults(object));
-    let task = &told["Spec"]["TaskTemplate"];
+    let inspected = service(&with_defaults(object));
+    let task = &inspected["Spec"]["TaskTemplate"];
     assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);
     assert_eq!(task["RestartPolicy"]["Delay"], 5_000_000_000_i64);
-    assert_eq!(told["Spec"]["UpdateConfig"]["Monitor"], 5_000_000_000_i64);
+    assert_eq!(inspected["Spec"]["UpdateConfig"]["Monitor"], 5_000_000_000_i64);
     assert_eq!(
-        told["Spec"]["EndpointSpec"]["Ports"][0]["Protocol"],
+        inspected["Spec"]["EndpointSpec"]["Ports"][0]["Protocol"],
         PortProtocol::Tcp.word()
     );
 }

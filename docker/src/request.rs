@@ -1,4 +1,4 @@
-//! One request: its path's variables, query, headers and body.
+//! An API request: path variables, query, headers and body.
 
 use std::io;
 use std::pin::Pin;
@@ -19,30 +19,31 @@ use swarm_agent::runtime::personal::ByteStream;
 use tokio::runtime::Handle;
 
 use crate::Api;
-use crate::answer::Refusal;
+use crate::response::ApiError;
 use crate::decode::decode;
 use crate::filters::Filters;
 use crate::version::ApiVersion;
 
-/// Largest JSON of a request, as for messages of gRPC.
+/// Maximum size of a JSON body in bytes; the same as for gRPC messages.
 const JSON_MAX: usize = swarm_proto::defaults::MESSAGE_MAX;
 
-/// Bytes of a refused request that are read all the same, and for how long.
-const SKIPPED_MAX: usize = 4 << 20;
-const SKIPPED_WITHIN: Duration = Duration::from_secs(2);
+/// Limits on the bytes and time spent draining the body of a rejected request.
+const DRAIN_BYTES_MAX: usize = 4 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a client sends after the headers.
+/// The body of a request.
 ///
-/// A client that is still sending when the connection closes never reads why. So what nobody wants is read for a moment.
-pub struct Upload(Option<Incoming>);
+/// A client that is still sending when the connection closes never reads the error response. An
+/// unread body is therefore drained briefly on drop.
+pub struct RequestBody(Option<Incoming>);
 
-impl Upload {
+impl RequestBody {
     pub(crate) fn new(body: Incoming) -> Self {
         Self(Some(body))
     }
 }
 
-impl Body for Upload {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -67,14 +68,14 @@ impl Body for Upload {
     }
 }
 
-impl Drop for Upload {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         let body = self.0.take().filter(|body| !body.is_end_stream());
         let (Some(mut body), Ok(runtime)) = (body, Handle::try_current()) else {
             return;
         };
         let reading = async move {
-            let mut left = SKIPPED_MAX;
+            let mut left = DRAIN_BYTES_MAX;
             while let Some(Ok(frame)) = body.frame().await {
                 let length = frame.data_ref().map_or(0, Bytes::len);
                 left = match left.checked_sub(length) {
@@ -83,33 +84,33 @@ impl Drop for Upload {
                 };
             }
         };
-        runtime.spawn(tokio::time::timeout(SKIPPED_WITHIN, reading));
+        runtime.spawn(tokio::time::timeout(DRAIN_TIMEOUT, reading));
     }
 }
 
-/// A request on its way to its handler.
-pub struct Call {
-    /// What answers.
+/// A routed request, as passed to its handler.
+pub struct ApiRequest {
+    /// The engine that serves the request.
     pub api: Arc<Api>,
-    /// The version in the path; the newest without one.
+    /// The API version from the path, or the newest version if the path has none.
     pub version: ApiVersion,
-    /// "GET"
+    /// The HTTP method.
     pub method: Method,
-    /// Decoded, without the version: "containers/web/json".
+    /// The decoded path without the version, such as "containers/web/json".
     pub path: String,
-    /// Of the path: "{id}".
+    /// Values of the route's path variables, such as "{id}".
     pub(crate) variables: Vec<(&'static str, String)>,
-    /// After the question mark.
+    /// The query parameters.
     pub query: Query,
-    /// As sent.
+    /// The request headers.
     pub headers: HeaderMap,
-    pub(crate) body: Upload,
-    /// The connection itself, if the client has asked for an upgrade.
+    pub(crate) body: RequestBody,
+    /// The underlying connection, if the client requested an upgrade.
     pub(crate) upgrade: Option<OnUpgrade>,
 }
 
-impl Call {
-    /// A variable of the route's pattern; empty if it has none of this name.
+impl ApiRequest {
+    /// Returns a path variable, or an empty string if the route has none with this name.
     #[must_use]
     pub fn variable(&self, name: &str) -> &str {
         let mut variables = self.variables.iter();
@@ -117,19 +118,19 @@ impl Call {
         found.map_or("", |(_, value)| value)
     }
 
-    /// The filters of a list.
+    /// Parses the `filters` query parameter.
     ///
     /// # Errors
-    /// They have neither of the two forms.
-    pub fn filters(&self) -> Result<Filters, Refusal> {
+    /// Fails if the parameter is malformed.
+    pub fn filters(&self) -> Result<Filters, ApiError> {
         Filters::parse(self.query.get("filters"))
     }
 
-    /// The body as JSON of any form; `null` if there is none.
+    /// Reads the body as untyped JSON. An empty body is `null`.
     ///
     /// # Errors
-    /// It is too large, or no JSON.
-    pub async fn value(&mut self) -> Result<Value, Refusal> {
+    /// Fails if the body is too large or is not JSON.
+    pub async fn value(&mut self) -> Result<Value, ApiError> {
         let bytes = self.bytes(JSON_MAX).await?;
         if bytes.is_empty() {
             return Ok(Value::Null);
@@ -138,43 +139,43 @@ impl Call {
         let given = given.map_or("", |given| given.to_str().unwrap_or("?"));
         let kind = given.split(';').next().unwrap_or(given).trim();
         if !kind.eq_ignore_ascii_case("application/json") {
-            return Err(Refusal::bad(format!(
+            return Err(ApiError::bad_request(format!(
                 "unsupported Content-Type header ({given}): must be 'application/json'"
             )));
         }
         serde_json::from_slice(&bytes)
-            .map_err(|error| Refusal::bad(format!("invalid JSON: {error}")))
+            .map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))
     }
 
-    /// The body as a value of ours; without a body, an empty one.
+    /// Reads the body as a `T`. An empty body gives the default value.
     ///
     /// # Errors
-    /// As for [`Call::value`]; or something has the wrong type.
-    pub async fn json<T: DeserializeOwned>(&mut self) -> Result<T, Refusal> {
+    /// Fails like [`ApiRequest::value`], or if a field has the wrong type.
+    pub async fn json<T: DeserializeOwned>(&mut self) -> Result<T, ApiError> {
         read(self.value().await?)
     }
 
-    /// The body as it comes, of any length.
+    /// Returns the body as a stream of unlimited length.
     #[must_use]
     pub fn body(self) -> ByteStream {
         Box::pin(self.body.into_data_stream().map_err(io::Error::other))
     }
 
-    /// The whole body.
+    /// Reads the whole body into memory.
     ///
     /// # Errors
-    /// It is larger than `max` bytes, or the client has gone.
-    pub async fn bytes(&mut self, max: usize) -> Result<Bytes, Refusal> {
+    /// Fails if the body exceeds `max` bytes or the client disconnects.
+    pub async fn bytes(&mut self, max: usize) -> Result<Bytes, ApiError> {
         let mut whole = BytesMut::new();
         if self.body.is_end_stream() {
             return Ok(Bytes::new());
         }
         while let Some(frame) = self.body.frame().await {
             let frame =
-                frame.map_err(|error| Refusal::bad(format!("reading the request: {error}")))?;
+                frame.map_err(|error| ApiError::bad_request(format!("reading the request: {error}")))?;
             let data = frame.into_data().unwrap_or_default();
             if whole.len() + data.len() > max {
-                return Err(Refusal::new(
+                return Err(ApiError::new(
                     http::StatusCode::PAYLOAD_TOO_LARGE,
                     format!("the request is larger than {max} bytes"),
                 ));
@@ -185,21 +186,21 @@ impl Call {
     }
 }
 
-/// Reads JSON into a value of ours.
+/// Deserialises JSON with Docker's lenient rules.
 ///
 /// # Errors
-/// Something has the wrong type.
-pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, Refusal> {
-    let decoded = decode(value).map_err(|error| Refusal::bad(format!("invalid JSON: {error}")))?;
+/// Fails if a field has the wrong type.
+pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    let decoded = decode(value).map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
     Ok(decoded.value)
 }
 
-/// What comes after the question mark.
+/// The query parameters of a URL.
 #[derive(Clone, Debug, Default)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Of a URL.
+    /// Parses a query string.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         Self(
@@ -209,20 +210,20 @@ impl Query {
         )
     }
 
-    /// The first value; empty if there is none.
+    /// Returns a parameter's first value, or an empty string if it is absent.
     #[must_use]
     pub fn get(&self, name: &str) -> &str {
         let found = self.0.iter().find(|(known, _)| known == name);
         found.map_or("", |(_, value)| value)
     }
 
-    /// All values of a name.
+    /// Returns all values of a parameter.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let found = self.0.iter().filter(move |(known, _)| known == name);
         found.map(|(_, value)| value.as_str())
     }
 
-    /// With this as the only value of a name; without the name if it is empty.
+    /// Sets a parameter to a single value, or removes it if `value` is empty.
     #[must_use]
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.0.retain(|(known, _)| known != name);
@@ -232,41 +233,41 @@ impl Query {
         self
     }
 
-    /// As it stands in a URL.
+    /// Encodes the parameters as a query string.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = form_urlencoded::Serializer::new(String::new());
         text.extend_pairs(&self.0).finish()
     }
 
-    /// Yes, unless it is absent or one of Docker's words for no.
+    /// Reads a boolean parameter: true unless it is absent or one of Docker's values for false.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
         let value = self.get(name).trim().to_ascii_lowercase();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// A whole number; `None` if it is absent.
+    /// Reads an integer parameter; `None` if it is absent.
     ///
     /// # Errors
-    /// It is something else.
-    pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
+    /// Fails if the value is not a number.
+    pub fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, ApiError> {
         match self.get(name) {
             "" => Ok(None),
             text => text.parse().map(Some).map_err(|_| {
-                Refusal::bad(format!("invalid value for {name}: {text:?} is no number"))
+                ApiError::bad_request(format!("invalid value for {name}: {text:?} is not a number"))
             }),
         }
     }
 
-    /// The expected version of an object that is updated.
+    /// Reads the expected version of the object being updated.
     ///
     /// # Errors
-    /// It is missing, or no number.
-    pub fn object_version(&self, kind: &str) -> Result<u64, Refusal> {
+    /// Fails if the parameter is missing or not a number.
+    pub fn object_version(&self, kind: &str) -> Result<u64, ApiError> {
         let text = self.get("version");
         text.parse()
-            .map_err(|_| Refusal::bad(format!("invalid {kind} version '{text}': invalid syntax")))
+            .map_err(|_| ApiError::bad_request(format!("invalid {kind} version '{text}': invalid syntax")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Who talks to whom: what each node says of its tasks' connections, as connections between services.
+//! Counts connections between services from each node's report of its tasks' connections.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,33 +13,33 @@ use swarm_proto::v1::{ListCallsRequest, TaskCalls};
 use swarm_store::State;
 use tokio::sync::Mutex;
 
-use crate::routes::FRESH;
+use crate::routes::CACHE_TTL;
 
-/// For one node.
-const WITHIN: Duration = Duration::from_secs(2);
-/// Nodes that are asked at the same time.
-const AT_ONCE: usize = 64;
+/// Timeout for querying one node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of nodes queried concurrently.
+const CONCURRENCY_MAX: usize = 64;
 
-/// The last answer.
+/// The last connection counts, cached for [`CACHE_TTL`].
 #[derive(Default)]
-pub struct Calls(Mutex<Option<(Instant, Value)>>);
+pub struct ConnectionCounts(Mutex<Option<(Instant, Value)>>);
 
-impl Calls {
-    /// `[{"from": service, "to": service, "count": 3}]`
-    pub async fn now(&self, state: &State, nodes: &Arc<dyn Nodes>) -> Value {
+impl ConnectionCounts {
+    /// Returns the counts as `[{"from": service, "to": service, "count": 3}]`.
+    pub async fn get(&self, state: &State, nodes: &Arc<dyn Nodes>) -> Value {
         let mut last = self.0.lock().await;
         if let Some((at, known)) = &*last
-            && at.elapsed() < FRESH
+            && at.elapsed() < CACHE_TTL
         {
             return known.clone();
         }
-        let asked = state
+        let node_ids = state
             .nodes()
             .filter(|node| !is_lost(node))
             .map(|node| node.id.clone());
-        let asked: Vec<String> = asked.collect();
-        let told = stream::iter(asked).map(|id| async move {
-            let asked = async {
+        let node_ids: Vec<String> = node_ids.collect();
+        let reports = stream::iter(node_ids).map(|id| async move {
+            let query = async {
                 let mut node = local(&**nodes, &id).await.ok()?;
                 Some(
                     node.list_calls(ListCallsRequest {})
@@ -49,14 +49,14 @@ impl Calls {
                         .tasks,
                 )
             };
-            tokio::time::timeout(WITHIN, asked)
+            tokio::time::timeout(NODE_TIMEOUT, query)
                 .await
                 .ok()
                 .flatten()
                 .unwrap_or_default()
         });
-        let told: Vec<Vec<TaskCalls>> = told.buffer_unordered(AT_ONCE).collect().await;
-        let found = between_services(state, &told.concat());
+        let reports: Vec<Vec<TaskCalls>> = reports.buffer_unordered(CONCURRENCY_MAX).collect().await;
+        let found = between_services(state, &reports.concat());
         let found: Value = found
             .into_iter()
             .map(|((from, to), count)| json!({"from": from, "to": to, "count": count}))
@@ -66,24 +66,24 @@ impl Calls {
     }
 }
 
-/// IDs of both services, and how many connections there are.
+/// Counts connections by the IDs of the source and destination services.
 fn between_services(state: &State, calls: &[TaskCalls]) -> BTreeMap<(String, String), u64> {
     let address = |text: &str| {
         text.split('/')
             .next()
             .and_then(|ip| ip.parse::<IpAddr>().ok())
     };
-    let mut whose: BTreeMap<IpAddr, &str> = BTreeMap::new();
+    let mut owners: BTreeMap<IpAddr, &str> = BTreeMap::new();
     for service in state.services() {
         let addresses = service
             .endpoint
             .iter()
             .flat_map(|endpoint| &endpoint.virtual_ips);
-        whose.extend(addresses.filter_map(|vip| Some((address(&vip.addr)?, service.id.as_str()))));
+        owners.extend(addresses.filter_map(|vip| Some((address(&vip.addr)?, service.id.as_str()))));
     }
     for task in state.tasks() {
         let addresses = task.networks.iter().flat_map(|network| &network.addresses);
-        whose.extend(addresses.filter_map(|addr| Some((address(addr)?, task.service_id.as_str()))));
+        owners.extend(addresses.filter_map(|addr| Some((address(addr)?, task.service_id.as_str()))));
     }
     let mut found = BTreeMap::new();
     for task in calls {
@@ -95,7 +95,7 @@ fn between_services(state: &State, calls: &[TaskCalls]) -> BTreeMap<(String, Str
         };
         for (peer, count) in &task.connections {
             let peer = peer.parse::<std::net::SocketAddr>().ok();
-            if let Some(to) = peer.and_then(|peer| whose.get(&peer.ip()))
+            if let Some(to) = peer.and_then(|peer| owners.get(&peer.ip()))
                 && *to != from
             {
                 *found.entry((from.clone(), (*to).to_owned())).or_default() += u64::from(*count);

@@ -1,4 +1,4 @@
-//! Times and names in sentences. Pure.
+//! Formats durations, counts and object names for messages. Pure.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use swarm_proto::names::task_short_name;
 use swarm_proto::v1::Task;
 use swarm_store::State;
 
-/// "12 s", "4 min", "3 h", "2 days"
-pub(crate) fn span(span: Duration) -> String {
+/// Formats a duration with one unit: "12 s", "4 min", "3 h", "2 days".
+pub(crate) fn format_duration(span: Duration) -> String {
     let seconds = span.as_secs();
     match seconds {
         0..=119 => format!("{seconds} s"),
@@ -19,14 +19,19 @@ pub(crate) fn span(span: Duration) -> String {
     }
 }
 
-/// " for 4 min"; nothing if it is not known since when.
-pub(crate) fn lasting(since: Option<&Timestamp>, now: Duration) -> String {
+/// Formats the time elapsed as " for 4 min". Returns an empty string if `since` is unknown.
+pub(crate) fn for_duration(since: Option<&Timestamp>, now: Duration) -> String {
     since.map_or_else(String::new, |since| {
-        format!(" for {}", span(now.saturating_sub(since_epoch(since))))
+        format!(" for {}", format_duration(now.saturating_sub(since_epoch(since))))
     })
 }
 
-/// "1 task", "3 tasks"
+/// Formats a past time relative to `now`: "4 min ago".
+pub(crate) fn ago(at: &Timestamp, now: Duration) -> String {
+    format!("{} ago", format_duration(now.saturating_sub(since_epoch(at))))
+}
+
+/// Formats a count with a singular or plural noun: "1 task", "3 tasks".
 pub(crate) fn count(number: usize, one: &str) -> String {
     match number {
         1 => format!("1 {one}"),
@@ -34,20 +39,20 @@ pub(crate) fn count(number: usize, one: &str) -> String {
     }
 }
 
-/// The first few of a list: "a, b and 7 more".
-pub(crate) fn few(all: &[String], shown: usize) -> String {
+/// Joins the first `shown` items: "a, b and 7 more".
+pub(crate) fn short_list(all: &[String], shown: usize) -> String {
     match all.len().saturating_sub(shown) {
         0 => all.join(", "),
         more => format!("{} and {more} more", all[..shown].join(", ")),
     }
 }
 
-/// What people call a node, by its ID; one that is gone has nothing else.
+/// Returns a node's hostname, or its ID if the node has been removed.
 pub(crate) fn host<'a>(state: &'a State, node_id: &'a str) -> &'a str {
     state.node(node_id).map_or(node_id, |node| node.hostname())
 }
 
-/// "web.1"; a task of a global service by its node's name: "agent.h1".
+/// Returns a task's display name: "web.1", or "agent.h1" for a global service.
 pub(crate) fn task(state: &State, task: &Task) -> String {
     let name = task_short_name(task);
     match name.strip_suffix(&task.node_id) {
@@ -56,7 +61,7 @@ pub(crate) fn task(state: &State, task: &Task) -> String {
     }
 }
 
-/// An image without its digest.
+/// Returns an image reference without its digest.
 pub(crate) fn image(image: &str) -> &str {
     image.split_once('@').map_or(image, |(name, _)| name)
 }
@@ -66,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_one_unit() {
+    fn durations_have_one_unit() {
         for (seconds, text) in [
             (0, "0 s"),
             (119, "119 s"),
@@ -74,14 +79,14 @@ mod tests {
             (7200, "2 h"),
             (200_000, "2 days"),
         ] {
-            assert_eq!(span(Duration::from_secs(seconds)), text);
+            assert_eq!(format_duration(Duration::from_secs(seconds)), text);
         }
     }
 
     #[test]
-    fn long_lists_are_counted() {
+    fn long_lists_are_truncated() {
         let all: Vec<String> = ["a", "b", "c"].map(str::to_owned).to_vec();
-        assert_eq!(few(&all, 3), "a, b, c");
-        assert_eq!(few(&all, 1), "a and 2 more");
+        assert_eq!(short_list(&all, 3), "a, b, c");
+        assert_eq!(short_list(&all, 1), "a and 2 more");
     }
 }

@@ -1,46 +1,47 @@
-//! What a container's configuration says about other things of the cluster: containers, volumes, networks. Pure.
+//! Reads a container's configuration for placement: its references to containers, volumes and
+//! networks, and a summary. Pure.
 
 use serde_json::{Map, Value};
 
 use super::rules::part;
-use crate::answer::Refusal;
-use crate::call::read;
+use crate::response::ApiError;
+use crate::request::read;
 use crate::node::input::Create;
 use crate::swarm::networks::PREDEFINED;
 
-/// What a reference is to.
+/// The kind of object that a reference names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum To {
-    /// `--volumes-from`, or a namespace of it.
+pub enum ReferenceKind {
+    /// A container, from `--volumes-from` or a shared namespace.
     Container,
-    /// By name.
+    /// A named volume.
     Volume,
-    /// One that is not on every node by itself.
+    /// A network other than the built-in ones.
     Network,
 }
 
-/// It means the same on every node.
-fn is_everywhere(network: &str) -> bool {
+/// Returns whether a network name is valid on every node.
+fn is_builtin(network: &str) -> bool {
     matches!(network, "" | "default") || PREDEFINED.contains(&network)
 }
 
-/// Calls `change` with every reference, and writes what it returns in its place.
-pub fn references(config: &mut Value, mut change: impl FnMut(To, &str) -> String) {
+/// Replaces each reference in `config` with the result of `change`.
+pub fn references(config: &mut Value, mut change: impl FnMut(ReferenceKind, &str) -> String) {
     if let Some(host) = part(config, "HostConfig") {
         for text in texts(host, "VolumesFrom") {
-            change_first(text, |name| change(To::Container, name));
+            change_first(text, |name| change(ReferenceKind::Container, name));
         }
         for text in texts(host, "Binds").filter(|text| !text.starts_with('/')) {
-            change_first(text, |name| change(To::Volume, name));
+            change_first(text, |name| change(ReferenceKind::Volume, name));
         }
         for mode in ["NetworkMode", "PidMode", "IpcMode"] {
             let Some(Value::String(text)) = part(host, mode) else {
                 continue;
             };
             if let Some(container) = text.strip_prefix("container:") {
-                *text = format!("container:{}", change(To::Container, container));
-            } else if mode == "NetworkMode" && !is_everywhere(text) {
-                *text = change(To::Network, text);
+                *text = format!("container:{}", change(ReferenceKind::Container, container));
+            } else if mode == "NetworkMode" && !is_builtin(text) {
+                *text = change(ReferenceKind::Network, text);
             }
         }
         let mounts = part(host, "Mounts").and_then(Value::as_array_mut);
@@ -50,7 +51,7 @@ pub fn references(config: &mut Value, mut change: impl FnMut(To, &str) -> String
                 (kind.as_deref(), part(mount, "Source"))
                 && !source.is_empty()
             {
-                *source = change(To::Volume, source);
+                *source = change(ReferenceKind::Volume, source);
             }
         }
     }
@@ -60,9 +61,9 @@ pub fn references(config: &mut Value, mut change: impl FnMut(To, &str) -> String
         let changed = std::mem::take(endpoints)
             .into_iter()
             .map(|(name, endpoint)| {
-                let name = match is_everywhere(&name) {
+                let name = match is_builtin(&name) {
                     true => name,
-                    false => change(To::Network, &name),
+                    false => change(ReferenceKind::Network, &name),
                 };
                 (name, endpoint)
             });
@@ -78,7 +79,7 @@ fn texts<'a>(of: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Strin
     })
 }
 
-/// Changes what is before the first colon.
+/// Replaces the part of `text` before the first colon.
 fn change_first(text: &mut String, change: impl FnOnce(&str) -> String) {
     *text = match text.split_once(':') {
         Some((first, rest)) => format!("{}:{rest}", change(first)),
@@ -86,27 +87,27 @@ fn change_first(text: &mut String, change: impl FnOnce(&str) -> String) {
     };
 }
 
-/// What lists show of a container whose node is silent, and what its node must have free.
+/// The fields needed to place a container, and to list it while its node is unreachable.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// As it was asked for.
+    /// The image as requested.
     pub image: String,
-    /// Program and arguments, as far as they were given.
+    /// The entrypoint and arguments that the client gave.
     pub command: String,
-    /// People's, and those that say where it belongs.
+    /// The user's labels, including those that hold placement rules.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Ports of the node: 8080, "tcp".
+    /// Host ports, such as (8080, "tcp").
     pub ports: Vec<(u64, String)>,
 }
 
-/// Reads a configuration.
+/// Summarises a container's configuration.
 ///
 /// # Errors
-/// Something has the wrong type, or no image is named.
-pub fn summary(config: &Value) -> Result<Summary, Refusal> {
+/// Fails if a field has the wrong type or no image is given.
+pub fn summary(config: &Value) -> Result<Summary, ApiError> {
     let create: Create = read(config.clone())?;
     if create.image.is_empty() {
-        return Err(Refusal::bad("no image was specified"));
+        return Err(ApiError::bad_request("no image was specified"));
     }
     let words = [create.entrypoint.0, create.cmd.0].into_iter().flatten();
     let command: Vec<String> = words.flatten().collect();
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_has_what_lists_show_and_the_ports_of_the_node() {
+    fn a_summary_has_the_command_and_host_ports() {
         let config = json!({
             "Image": "nginx", "Entrypoint": ["sh"], "Cmd": ["-c", "x"], "Labels": {"a": "1"},
             "HostConfig": {"PortBindings": {

@@ -1,4 +1,4 @@
-//! Counts of what a cluster has, for graphs and alerts. Pure.
+//! Cluster-wide metrics for Prometheus, counted from the replicated state. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use swarm_proto::task_state;
 use swarm_proto::v1::{NodeState, ObjectKind};
 use swarm_store::State;
 
-use crate::why::{View, standing};
+use crate::why::{View, service_health};
 
-/// What every manager counts alike.
+/// Cluster-wide counts, which are the same on every manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// Nodes by state: "ready".
@@ -18,15 +18,15 @@ pub struct Cluster {
     pub tasks: BTreeMap<&'static str, u64>,
     /// Objects by kind: "service".
     pub objects: BTreeMap<&'static str, u64>,
-    /// Tasks that no node takes.
+    /// Number of tasks for which no node is suitable.
     pub waiting: u64,
-    /// By name: tasks that are to run, and those that do.
+    /// Desired and running task counts, by service name.
     pub services: BTreeMap<String, [u64; 2]>,
-    /// By name: addresses that somebody has, and all.
+    /// Used and total address counts, by network name.
     pub networks: BTreeMap<String, [u64; 2]>,
 }
 
-/// Counts them.
+/// Computes the counts from `state`.
 #[must_use]
 pub fn cluster(state: &State, now: Duration) -> Cluster {
     let view = View::new(state, now);
@@ -66,8 +66,8 @@ pub fn cluster(state: &State, now: Duration) -> Cluster {
             .insert(kind.word(), state.objects_of(kind).count() as u64);
     }
     for service in state.services() {
-        let standing = standing(&view, service);
-        let counts = [standing.wanted as u64, standing.running as u64];
+        let health = service_health(&view, service);
+        let counts = [health.wanted as u64, health.running as u64];
         counted.services.insert(service.name().to_owned(), counts);
     }
     for network in state.networks().filter(|network| !network.removing) {

@@ -1,7 +1,8 @@
-//! Chooses the node of a container. Pure.
+//! Chooses the node for a cluster container. Pure.
 //!
-//! First what the container needs, then what people ask for, then what they would like; of the nodes that are left, the
-//! one with the fewest containers. Whoever gets no node is told what has excluded each.
+//! Applies the container's hard requirements, then hard rules, then soft rules, and picks the
+//! remaining node with the fewest containers. If none remains, the error gives the reason for each
+//! node.
 
 use std::collections::BTreeMap;
 
@@ -10,60 +11,60 @@ use serde_json::Value;
 use swarm_proto::v1::NodeRole;
 
 use super::members::Member;
-use super::rules::{About, Rule};
-use crate::answer::Refusal;
+use super::rules::{RuleKind, Rule};
+use crate::response::ApiError;
 
-/// What a container asks of its node.
+/// A container's requirements for its node.
 #[derive(Clone, Debug, Default)]
-pub struct Wish {
-    /// Nobody there may have it already.
+pub struct Requirements {
+    /// The container's name, which must be free on the node.
     pub name: String,
-    /// As people wrote them.
+    /// The user's constraints and affinities.
     pub rules: Vec<Rule>,
-    /// Nodes that something of it is on, by ID, each with what that is: "--volumes-from web".
-    pub ties: Vec<(String, String)>,
-    /// Named volumes. One that a node has ties the container to it.
+    /// Nodes that the container is pinned to, as (node ID, cause such as "container web").
+    pub pins: Vec<(String, String)>,
+    /// Named volumes. An existing volume pins the container to its node.
     pub volumes: Vec<String>,
-    /// Networks that are no overlays of the cluster.
+    /// Node-local networks.
     pub networks: Vec<String>,
-    /// Ports of the node: 8080, "tcp".
+    /// Host ports, such as (8080, "tcp").
     pub ports: Vec<(u64, String)>,
-    /// An image that is nowhere else to be had.
+    /// An image that cannot be pulled, and so must already be on the node.
     pub image: Option<String>,
 }
 
-/// A node, and what it says that it has.
+/// A node and the objects that it reported.
 #[derive(Clone, Debug)]
 pub struct Candidate<'a> {
     /// The node.
     pub member: &'a Member,
-    /// It has answered.
-    pub answers: bool,
-    /// Lines of its list of containers.
+    /// Whether the node responded.
+    pub responded: bool,
+    /// The node's container list.
     pub containers: Vec<Value>,
-    /// Containers that are being made there, and are in no list yet.
-    pub coming: usize,
-    /// Lines of its list of images.
+    /// Number of containers being created on the node that are not listed yet.
+    pub pending: usize,
+    /// The node's image list.
     pub images: Vec<Value>,
-    /// Names of its volumes.
+    /// Names of the node's volumes.
     pub volumes: Vec<String>,
-    /// Names and IDs of its own networks.
+    /// Names and IDs of the node's local networks.
     pub networks: Vec<String>,
-    /// Its `docker info`, if a rule asks for something in it.
+    /// The node's `docker info`, if a rule needs it.
     pub info: Value,
-    /// The container's image is there.
+    /// Whether the node has the container's image.
     pub has_image: bool,
 }
 
 impl<'a> Candidate<'a> {
-    /// A node that has not said anything.
+    /// Creates a candidate for a node that has not responded.
     #[must_use]
     pub fn unknown(member: &'a Member) -> Self {
         Self {
             member,
-            answers: false,
+            responded: false,
             containers: Vec::new(),
-            coming: 0,
+            pending: 0,
             images: Vec::new(),
             volumes: Vec::new(),
             networks: Vec::new(),
@@ -73,24 +74,24 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The node that takes the container.
+/// Chooses the best candidate.
 ///
 /// # Errors
-/// None does. The sentence says why.
+/// Fails with the reason for each node if none is suitable, or if a volume name is ambiguous.
 pub fn choose<'a, 'b>(
-    wish: &Wish,
+    needs: &Requirements,
     candidates: &'b [Candidate<'a>],
-) -> Result<&'b Candidate<'a>, Refusal> {
-    for volume in &wish.volumes {
+) -> Result<&'b Candidate<'a>, ApiError> {
+    for volume in &needs.volumes {
         let holders = candidates.iter().filter(|one| one.volumes.contains(volume));
         let named: Vec<_> = holders
             .map(|one| format!("{}/{volume}", one.member.name))
             .collect();
-        let is_tied = |name: &String| wish.ties.iter().any(|(_, what)| what.ends_with(name));
-        // Which of them it is would depend on chance.
-        if named.len() > 1 && !named.iter().any(is_tied) && wish.rules.iter().all(|rule| rule.soft)
+        let is_pinned = |name: &String| needs.pins.iter().any(|(_, what)| what.ends_with(name));
+        // The choice between these volumes would be arbitrary.
+        if named.len() > 1 && !named.iter().any(is_pinned) && needs.rules.iter().all(|rule| rule.soft)
         {
-            return Err(Refusal::new(
+            return Err(ApiError::new(
                 StatusCode::CONFLICT,
                 format!(
                     "volume {volume} is ambiguous: there are {}",
@@ -102,7 +103,7 @@ pub fn choose<'a, 'b>(
     let mut excluded: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut left = Vec::new();
     for candidate in candidates {
-        match obstacle(wish, candidate, candidates) {
+        match obstacle(needs, candidate, candidates) {
             None => left.push(candidate),
             Some(why) => excluded
                 .entry(why)
@@ -110,12 +111,12 @@ pub fn choose<'a, 'b>(
                 .push(&candidate.member.name),
         }
     }
-    for rule in wish.rules.iter().filter(|rule| rule.soft) {
+    for rule in needs.rules.iter().filter(|rule| rule.soft) {
         if left.iter().any(|candidate| meets(candidate, rule)) {
             left.retain(|candidate| meets(candidate, rule));
         }
     }
-    let load = |candidate: &Candidate<'_>| candidate.containers.len() + candidate.coming;
+    let load = |candidate: &Candidate<'_>| candidate.containers.len() + candidate.pending;
     let best = left
         .into_iter()
         .min_by_key(|candidate| (load(candidate), !candidate.has_image));
@@ -123,29 +124,29 @@ pub fn choose<'a, 'b>(
         let reasons = excluded.iter();
         let reasons = reasons.map(|(why, nodes)| format!("{}: {why}", nodes.join(", ")));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
-        Refusal::new(
+        ApiError::new(
             StatusCode::CONFLICT,
-            format!("no node takes it ({reasons})"),
+            format!("no suitable node ({reasons})"),
         )
     })
 }
 
-/// What keeps a container from a node.
-fn obstacle(wish: &Wish, candidate: &Candidate<'_>, everybody: &[Candidate<'_>]) -> Option<String> {
-    if let Some(closed) = candidate.member.closed() {
-        return Some(closed.to_owned());
+/// Returns why a node cannot run the container, or `None` if it can.
+fn obstacle(needs: &Requirements, candidate: &Candidate<'_>, all: &[Candidate<'_>]) -> Option<String> {
+    if let Some(unavailable_reason) = candidate.member.unavailable_reason() {
+        return Some(unavailable_reason.to_owned());
     }
-    if !candidate.answers {
-        return Some("no answer".to_owned());
+    if !candidate.responded {
+        return Some("no response".to_owned());
     }
-    let other = (wish.ties.iter()).find(|(node, _)| *node != candidate.member.node.id);
+    let other = (needs.pins.iter()).find(|(node, _)| *node != candidate.member.node.id);
     if let Some((node, what)) = other {
-        let at = everybody.iter().find(|other| other.member.node.id == *node);
+        let at = all.iter().find(|other| other.member.node.id == *node);
         let at = at.map_or(node.as_str(), |other| &other.member.name);
         return Some(format!("{what} is on {at}"));
     }
-    for volume in &wish.volumes {
-        let mut holders = everybody
+    for volume in &needs.volumes {
+        let mut holders = all
             .iter()
             .filter(|other| other.volumes.contains(volume));
         if let Some(holder) = holders.next()
@@ -155,23 +156,23 @@ fn obstacle(wish: &Wish, candidate: &Candidate<'_>, everybody: &[Candidate<'_>])
             return Some(format!("volume {volume} is on {at}"));
         }
     }
-    if let Some(network) = (wish.networks.iter()).find(|name| !candidate.networks.contains(name)) {
+    if let Some(network) = (needs.networks.iter()).find(|name| !candidate.networks.contains(name)) {
         return Some(format!("no network {network}"));
     }
-    if let Some(image) = wish.image.as_ref().filter(|_| !candidate.has_image) {
-        return Some(format!("image {image} is not there, and cannot be pulled"));
+    if let Some(image) = needs.image.as_ref().filter(|_| !candidate.has_image) {
+        return Some(format!("image {image} is missing and cannot be pulled"));
     }
-    if let Some(rule) = (wish.rules.iter()).find(|rule| !rule.soft && !meets(candidate, rule)) {
+    if let Some(rule) = (needs.rules.iter()).find(|rule| !rule.soft && !meets(candidate, rule)) {
         return Some(format!("{rule} is not met"));
     }
-    if (candidate.containers.iter()).any(|line| names(line).any(|name| name == wish.name)) {
-        return Some(format!("a container there is called {}", wish.name));
+    if (candidate.containers.iter()).any(|line| names(line).any(|name| name == needs.name)) {
+        return Some(format!("container name {} is in use", needs.name));
     }
-    let taken = wish.ports.iter().find(|port| has_port(candidate, port));
+    let taken = needs.ports.iter().find(|port| has_port(candidate, port));
     taken.map(|(port, protocol)| format!("port {port}/{protocol} is taken"))
 }
 
-/// Names of a container in a list, without the slash before them.
+/// Returns a listed container's names without the leading slash.
 fn names(line: &Value) -> impl Iterator<Item = &str> {
     let names = line["Names"].as_array().into_iter().flatten();
     names
@@ -192,14 +193,14 @@ fn has_port(candidate: &Candidate<'_>, (port, protocol): &(u64, String)) -> bool
 }
 
 fn meets(candidate: &Candidate<'_>, rule: &Rule) -> bool {
-    let values = match rule.about {
-        About::Constraint => of_node(candidate, &rule.key),
-        About::Affinity => of_containers(candidate, &rule.key),
+    let values = match rule.kind {
+        RuleKind::Constraint => of_node(candidate, &rule.key),
+        RuleKind::Affinity => of_containers(candidate, &rule.key),
     };
     rule.is_met(values.iter().map(String::as_str))
 }
 
-/// The text under a key, whatever its case.
+/// Looks up a label, ignoring the case of its key.
 fn label<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>, key: &str) -> Vec<String> {
     let found = labels
         .into_iter()
@@ -207,7 +208,7 @@ fn label<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>, key: &s
     found.map(|(_, value)| value.clone()).into_iter().collect()
 }
 
-/// What a constraint finds under a key.
+/// Returns the node's values for a constraint key.
 fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     let member = candidate.member;
     let node = &member.node;
@@ -243,7 +244,7 @@ fn of_node(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     }
 }
 
-/// Where `docker info` has what classic Swarm knew of every node without being told.
+/// Maps one of classic Swarm's built-in constraint keys to its `docker info` field.
 #[must_use]
 pub fn in_info(key: &str) -> Option<&'static str> {
     match key {
@@ -254,7 +255,7 @@ pub fn in_info(key: &str) -> Option<&'static str> {
     }
 }
 
-/// What an affinity finds under a key.
+/// Returns the node's values for an affinity key.
 fn of_containers(candidate: &Candidate<'_>, key: &str) -> Vec<String> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let containers = candidate.containers.iter();
@@ -322,44 +323,44 @@ mod tests {
 
     fn candidates(members: &Members) -> Vec<Candidate<'_>> {
         let all = members.iter().map(|member| Candidate {
-            answers: true,
+            responded: true,
             ..Candidate::unknown(member)
         });
         all.collect()
     }
 
-    fn rules(texts: &[&str]) -> Wish {
+    fn rules(texts: &[&str]) -> Requirements {
         let rule = |text: &&str| match text.strip_prefix("affinity:") {
-            Some(text) => Rule::parse(About::Affinity, text).unwrap(),
-            None => Rule::parse(About::Constraint, text).unwrap(),
+            Some(text) => Rule::parse(RuleKind::Affinity, text).unwrap(),
+            None => Rule::parse(RuleKind::Constraint, text).unwrap(),
         };
-        Wish {
+        Requirements {
             rules: texts.iter().map(rule).collect(),
-            ..Wish::default()
+            ..Requirements::default()
         }
     }
 
-    fn chosen(wish: &Wish, all: &[Candidate<'_>]) -> String {
-        match choose(wish, all) {
+    fn chosen(needs: &Requirements, all: &[Candidate<'_>]) -> String {
+        match choose(needs, all) {
             Ok(chosen) => chosen.member.name.clone(),
-            Err(refusal) => refusal.message,
+            Err(error) => error.message,
         }
     }
 
     #[test]
-    fn the_node_with_the_fewest_containers_is_taken_and_then_the_one_with_the_image() {
+    fn the_node_with_the_fewest_containers_wins_and_the_image_breaks_ties() {
         let members = members();
         let mut all = candidates(&members);
-        assert_eq!(chosen(&Wish::default(), &all), "h1");
+        assert_eq!(chosen(&Requirements::default(), &all), "h1");
         all[2].has_image = true;
-        assert_eq!(chosen(&Wish::default(), &all), "h3");
+        assert_eq!(chosen(&Requirements::default(), &all), "h3");
         all[2].containers = vec![json!({"Id": "x"})];
-        all[0].coming = 1;
-        assert_eq!(chosen(&Wish::default(), &all), "h2");
+        all[0].pending = 1;
+        assert_eq!(chosen(&Requirements::default(), &all), "h2");
     }
 
     #[test]
-    fn constraints_look_at_the_node_and_its_labels() {
+    fn constraints_match_the_node_and_its_labels() {
         let members = members();
         let mut all = candidates(&members);
         all[1].info = json!({"KernelVersion": "6.12"});
@@ -373,7 +374,7 @@ mod tests {
             (&["zone==~c", "node==~h3"], "h3"),
             (
                 &["zone==c"],
-                "no node takes it (h1, h2, h3: constraint:zone==c is not met)",
+                "no suitable node (h1, h2, h3: constraint:zone==c is not met)",
             ),
         ] {
             assert_eq!(chosen(&rules(texts), &all), expected, "{texts:?}");
@@ -381,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn affinities_look_at_containers_and_images() {
+    fn affinities_match_containers_and_images() {
         let members = members();
         let mut all = candidates(&members);
         let id = "ab".repeat(32);
@@ -402,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_needs_ties_it_to_its_node() {
+    fn volumes_networks_names_and_ports_restrict_placement() {
         let members = members();
         let mut all = candidates(&members);
         all[1].volumes = vec!["data".to_owned()];
@@ -410,9 +411,9 @@ mod tests {
         all[0].containers = vec![json!({
             "Names": ["/web"], "Ports": [{"PublicPort": 80, "Type": "tcp"}],
         })];
-        let data = Wish {
+        let data = Requirements {
             volumes: vec!["data".to_owned(), "new".to_owned()],
-            ..Wish::default()
+            ..Requirements::default()
         };
         assert_eq!(chosen(&data, &all), "h2");
         all[2].volumes = vec!["data".to_owned()];
@@ -421,34 +422,34 @@ mod tests {
             "volume data is ambiguous: there are h2/data, h3/data"
         );
         all[2].volumes.clear();
-        let mine = Wish {
+        let mine = Requirements {
             networks: vec!["mine".to_owned()],
             ..data.clone()
         };
         assert_eq!(
             chosen(&mine, &all),
-            "no node takes it (h2: no network mine; h1, h3: volume data is on h2)"
+            "no suitable node (h2: no network mine; h1, h3: volume data is on h2)"
         );
-        let tied = Wish {
-            ties: vec![("n3".to_owned(), "--volumes-from db".to_owned())],
-            ..Wish::default()
+        let tied = Requirements {
+            pins: vec![("n3".to_owned(), "--volumes-from db".to_owned())],
+            ..Requirements::default()
         };
         assert_eq!(chosen(&tied, &all), "h3");
         all.truncate(1);
-        let web = Wish {
+        let web = Requirements {
             name: "web".to_owned(),
-            ..Wish::default()
+            ..Requirements::default()
         };
-        let port = Wish {
+        let port = Requirements {
             ports: vec![(80, "tcp".to_owned())],
-            ..Wish::default()
+            ..Requirements::default()
         };
-        assert!(chosen(&web, &all).contains("h1: a container there is called web"));
+        assert!(chosen(&web, &all).contains("h1: container name web is in use"));
         assert!(chosen(&port, &all).contains("h1: port 80/tcp is taken"));
     }
 
     #[test]
-    fn nodes_that_take_nothing_are_told_with_the_reason() {
+    fn unavailable_nodes_are_reported_with_the_reason() {
         let mut nodes = vec![node("n1", "h1"), node("n2", "h2"), node("n3", "h3")];
         nodes[0].status = None;
         nodes[1].spec = Some(NodeSpec {
@@ -457,11 +458,11 @@ mod tests {
         });
         let members = Members::new(nodes);
         let mut all = candidates(&members);
-        assert_eq!(chosen(&Wish::default(), &all), "h3");
-        all[2].answers = false;
+        assert_eq!(chosen(&Requirements::default(), &all), "h3");
+        all[2].responded = false;
         assert_eq!(
-            chosen(&Wish::default(), &all),
-            "no node takes it (h1: down; h2: drained; h3: no answer)"
+            chosen(&Requirements::default(), &all),
+            "no suitable node (h1: down; h2: drained; h3: no response)"
         );
     }
 }

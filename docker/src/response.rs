@@ -1,4 +1,4 @@
-//! Answers, and refusals in Docker's words with Docker's statuses. Pure.
+//! HTTP responses and errors, with Docker's status codes and messages. Pure.
 
 use std::convert::Infallible;
 
@@ -13,27 +13,28 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 use tower::BoxError;
 
-/// What is sent after the headers. After an error the connection is cut off, so that nobody takes a part for the whole.
+/// A response body. An error aborts the connection, so that clients cannot mistake a truncated body
+/// for a complete one.
 pub type Body = UnsyncBoxBody<Bytes, BoxError>;
-/// A whole answer.
-pub type Answer = Response<Body>;
-/// What handlers return.
-pub type Reply = Result<Answer, Refusal>;
+/// An HTTP response of the API.
+pub type ApiResponse = Response<Body>;
+/// The return type of handlers.
+pub type ApiResult = Result<ApiResponse, ApiError>;
 
-/// Exactly this: the command line shows errors of any other type raw.
+/// Must match exactly: the docker CLI prints errors of any other content type unparsed.
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Why a request is not done.
+/// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// As Docker's engine has it for this.
+pub struct ApiError {
+    /// The HTTP status that dockerd uses for this error.
     pub status: StatusCode,
-    /// One sentence for a person.
+    /// The message shown to the user.
     pub message: String,
 }
 
-impl Refusal {
-    /// With any status.
+impl ApiError {
+    /// Creates an error with the given status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -41,29 +42,30 @@ impl Refusal {
         }
     }
 
-    /// 400: the request makes no sense.
-    pub fn bad(message: impl Into<String>) -> Self {
+    /// Creates a 400 error for an invalid request.
+    pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// 404: there is no such thing.
-    pub fn missing(message: impl Into<String>) -> Self {
+    /// Creates a 404 error for an object that does not exist.
+    pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
-    /// 501: Docker does it, this engine does not.
+    /// Creates a 501 error for a Docker feature that this engine lacks.
     pub fn unsupported(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_IMPLEMENTED, message)
     }
 
-    /// 500: nobody's fault but ours.
+    /// Creates a 500 error for a failure of the engine itself.
     pub fn internal(message: impl Into<String>) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 
-    /// What a manager has said to a write. Docker's engine passes on its managers' words with the code before them.
+    /// Converts a manager's rejection of a write. Like dockerd, prefixes the message with the gRPC
+    /// code.
     #[must_use]
-    pub fn of_write(status: Status) -> Self {
+    pub fn from_write_status(status: Status) -> Self {
         let code = match status.code() {
             Code::InvalidArgument => "InvalidArgument",
             Code::AlreadyExists => "AlreadyExists",
@@ -72,15 +74,15 @@ impl Refusal {
             Code::Aborted => "Unknown",
             _ => return status.into(),
         };
-        let refusal = Self::from(status);
+        let error = Self::from(status);
         Self {
-            message: format!("rpc error: code = {code} desc = {}", refusal.message),
-            ..refusal
+            message: format!("rpc error: code = {code} desc = {}", error.message),
+            ..error
         }
     }
 }
 
-impl From<Status> for Refusal {
+impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         let http = match status.code() {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
@@ -94,12 +96,12 @@ impl From<Status> for Refusal {
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(http, typed_with_docker(status.message()))
+        Self::new(http, with_docker_commands(status.message()))
     }
 }
 
-/// Sentences that tell what to type, for people who type `docker`.
-fn typed_with_docker(message: &str) -> String {
+/// Rewrites suggested `swarm` commands in a message as `docker swarm` commands.
+fn with_docker_commands(message: &str) -> String {
     let verbs = ["init", "join", "leave", "unlock"];
     verbs.iter().fold(message.to_owned(), |text, verb| {
         text.replace(
@@ -109,66 +111,67 @@ fn typed_with_docker(message: &str) -> String {
     })
 }
 
-impl From<Refusal> for Answer {
-    fn from(refusal: Refusal) -> Self {
+impl From<ApiError> for ApiResponse {
+    fn from(error: ApiError) -> Self {
         // Clients print error messages as they are.
-        let message = swarm_text::escape(&refusal.message);
-        json(refusal.status, &json!({"message": message}))
+        let message = swarm_text::escape(&error.message);
+        json(error.status, &json!({"message": message}))
     }
 }
 
-/// JSON, with the newline that Docker's engine ends it with.
+/// Builds a JSON response. Like dockerd, ends the body with a newline.
 #[must_use]
-pub fn json(status: StatusCode, value: &Value) -> Answer {
+pub fn json(status: StatusCode, value: &Value) -> ApiResponse {
     let mut text = value.to_string();
     text.push('\n');
-    let mut answer = whole(status, text);
-    answer.headers_mut().insert(CONTENT_TYPE, JSON);
-    answer
+    let mut response = full(status, text);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
 }
 
-/// 200 with JSON that was written before.
+/// Builds a 200 response from already serialised JSON.
 #[must_use]
-pub fn known(text: Bytes) -> Answer {
-    let mut answer = whole(StatusCode::OK, text);
-    answer.headers_mut().insert(CONTENT_TYPE, JSON);
-    answer
+pub fn raw_json(text: Bytes) -> ApiResponse {
+    let mut response = full(StatusCode::OK, text);
+    response.headers_mut().insert(CONTENT_TYPE, JSON);
+    response
 }
 
-/// 200 with JSON.
+/// Builds a 200 response with a JSON body.
 ///
 /// # Errors
-/// Never: it is what handlers end with.
-pub fn ok(value: &Value) -> Reply {
+/// Never fails; it returns a `Result` so that handlers can end with it.
+pub fn ok(value: &Value) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 
-fn unfailing(
+fn infallible(
     body: impl hyper::body::Body<Data = Bytes, Error = Infallible> + Send + 'static,
 ) -> Body {
     body.map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Bytes that are all there.
-pub fn whole(status: StatusCode, bytes: impl Into<Bytes>) -> Answer {
-    let mut answer = Response::new(unfailing(Full::new(bytes.into())));
-    *answer.status_mut() = status;
-    answer
+/// Builds a response from a body that is fully in memory.
+pub fn full(status: StatusCode, bytes: impl Into<Bytes>) -> ApiResponse {
+    let mut response = Response::new(infallible(Full::new(bytes.into())));
+    *response.status_mut() = status;
+    response
 }
 
-/// No body.
+/// Builds a response without a body.
 #[must_use]
-pub fn empty(status: StatusCode) -> Answer {
-    let mut answer = Response::new(unfailing(Empty::new()));
-    *answer.status_mut() = status;
-    answer
+pub fn empty(status: StatusCode) -> ApiResponse {
+    let mut response = Response::new(infallible(Empty::new()));
+    *response.status_mut() = status;
+    response
 }
 
-/// Headers at once, then what comes. A client that does not read holds up only the stream.
+/// Builds a streaming response whose headers are sent at once. A slow client blocks only its own
+/// stream.
 pub fn stream(
     content_type: &'static str,
     pieces: impl Stream<Item = Bytes> + Send + 'static,
-) -> Answer {
+) -> ApiResponse {
     fallible_stream(content_type, pieces.map(Ok))
 }
 
@@ -176,12 +179,12 @@ pub fn stream(
 pub fn fallible_stream(
     content_type: &'static str,
     pieces: impl Stream<Item = Result<Bytes, BoxError>> + Send + 'static,
-) -> Answer {
+) -> ApiResponse {
     let frames = pieces.map(|piece| piece.map(Frame::data));
-    let mut answer = Response::new(StreamBody::new(frames).boxed_unsync());
+    let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
     let content_type = HeaderValue::from_static(content_type);
-    answer.headers_mut().insert(CONTENT_TYPE, content_type);
-    answer
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
 }
 
 #[cfg(test)]
@@ -189,8 +192,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_have_dockers_status_and_words() {
-        let taken = Refusal::of_write(Status::already_exists(
+    fn errors_use_dockers_statuses_and_messages() {
+        let taken = ApiError::from_write_status(Status::already_exists(
             "name conflicts with an existing object: service web already exists",
         ));
         assert_eq!(taken.status, StatusCode::CONFLICT);
@@ -198,15 +201,15 @@ mod tests {
             taken.message,
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service web already exists"
         );
-        let stale = Refusal::of_write(Status::aborted("update out of sequence"));
+        let stale = ApiError::from_write_status(Status::aborted("update out of sequence"));
         assert_eq!(stale.status, StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(
             stale.message,
             "rpc error: code = Unknown desc = update out of sequence"
         );
-        let missing = Refusal::of_write(Status::not_found("service x not found"));
-        assert_eq!(missing, Refusal::missing("service x not found"));
-        let outside = Refusal::from(Status::unavailable("Use \"swarm init\" or \"swarm join\""));
+        let missing = ApiError::from_write_status(Status::not_found("service x not found"));
+        assert_eq!(missing, ApiError::not_found("service x not found"));
+        let outside = ApiError::from(Status::unavailable("Use \"swarm init\" or \"swarm join\""));
         assert_eq!(outside.status, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(
             outside.message,

@@ -1,0 +1,191 @@
+//! A response cache for frequently polled routes. Each client that waits for a service polls five
+//! times a second.
+//!
+//! A response is reused while the managers' state mark is the same as before it was computed.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use http::{Response, StatusCode};
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use swarm_proto::v1::{GetStateMarkRequest, StateMark};
+use tokio::time::Instant;
+
+use crate::response::{ApiError, ApiResult, raw_json, full};
+use crate::request::ApiRequest;
+use crate::router::Route;
+
+/// Maximum cache size in bytes. The whole cache is cleared when it would be exceeded.
+const BYTES_MAX: usize = 16 << 20;
+
+/// Minimum interval between state mark queries under concurrent load. Each query costs a round trip
+/// to all managers.
+const QUERY_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Cached responses and the query that validates them.
+#[derive(Default)]
+pub(crate) struct ResponseCache {
+    /// Response bodies with the mark read before them, by API version, path and query.
+    entries: Mutex<HashMap<String, (StateMark, Bytes)>>,
+    mark_query: Arc<MarkQuery>,
+}
+
+/// Batches state mark queries. Callers share a query only if they join before it is sent, so the
+/// mark covers every write that they have seen.
+#[derive(Default)]
+struct MarkQuery {
+    next: Mutex<Option<PendingMark>>,
+    /// Number of callers that have joined the next query.
+    joined: AtomicUsize,
+    /// When the previous query was sent, if it had several callers.
+    last_sent: tokio::sync::Mutex<Option<Instant>>,
+}
+
+/// A shared query. Yields `None` if it fails, for example because this node is not a manager.
+type PendingMark = Shared<BoxFuture<'static, Option<StateMark>>>;
+
+impl MarkQuery {
+    fn join(
+        self: &Arc<Self>,
+        fetch: impl Future<Output = Option<StateMark>> + Send + 'static,
+    ) -> PendingMark {
+        let mark_query = self.clone();
+        let mut next = self.next.lock();
+        self.joined.fetch_add(1, Ordering::Relaxed);
+        next.get_or_insert_with(|| {
+            let pending = async move {
+                let mut last_sent = mark_query.last_sent.lock().await;
+                if let Some(last) = *last_sent {
+                    tokio::time::sleep_until(last + QUERY_INTERVAL).await;
+                }
+                // Later callers join the next query.
+                let joined = {
+                    let mut next = mark_query.next.lock();
+                    next.take();
+                    mark_query.joined.swap(0, Ordering::Relaxed)
+                };
+                // A single sequential caller is never delayed.
+                *last_sent = (joined > 1).then(Instant::now);
+                fetch.await
+            };
+            pending.boxed().shared()
+        })
+        .clone()
+    }
+}
+
+impl ResponseCache {
+    fn get(&self, key: &str, mark: &StateMark) -> Option<Bytes> {
+        let entries = self.entries.lock();
+        let (of, response) = entries.get(key)?;
+        (of == mark).then(|| response.clone())
+    }
+
+    fn put(&self, key: String, mark: StateMark, response: Bytes) {
+        let mut entries = self.entries.lock();
+        let size: usize = entries
+            .iter()
+            .map(|(key, (_, response))| key.len() + response.len())
+            .sum();
+        if size + key.len() + response.len() > BYTES_MAX {
+            entries.clear();
+        }
+        if key.len() + response.len() <= BYTES_MAX {
+            entries.insert(key, (mark, response));
+        }
+    }
+}
+
+/// Serves a request from the cache, or calls the route and caches its response.
+///
+/// # Errors
+/// Fails if the route fails.
+pub(crate) async fn respond(route: &Route, req: ApiRequest) -> ApiResult {
+    let api = req.api.clone();
+    let mut control = api.control();
+    let mark_query = &api.cache().mark_query;
+    let pending = mark_query.join(async move {
+        // Only node responses depend on manager reachability, but all entries use the same mark.
+        let with_members = true;
+        let pending = control.get_state_mark(GetStateMarkRequest { with_members });
+        pending.await.ok().map(tonic::Response::into_inner)
+    });
+    // Without a mark, let the route produce its own response or error.
+    let Some(mark) = pending.await else {
+        return route.call(req).await;
+    };
+    let key = format!("{} {}?{}", req.version, req.path, req.query.text());
+    if let Some(response) = api.cache().get(&key, &mark) {
+        return Ok(raw_json(response));
+    }
+    let (parts, body) = route.call(req).await?.into_parts();
+    let body = body.collect().await;
+    let body = body
+        .map_err(|error| ApiError::internal(error.to_string()))?
+        .to_bytes();
+    if parts.status == StatusCode::OK {
+        api.cache().put(key, mark, body.clone());
+    }
+    Ok(Response::from_parts(
+        parts,
+        full(StatusCode::OK, body).into_body(),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_callers_share_a_query_and_a_single_caller_does_not_wait() {
+        use std::sync::atomic::AtomicU64;
+        let (mark_query, times) = (Arc::<MarkQuery>::default(), Arc::new(AtomicU64::new(0)));
+        let fetch = || {
+            let times = times.clone();
+            mark_query.join(async move {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                let index = times.fetch_add(1, Ordering::Relaxed);
+                Some(StateMark { index, members: 0 })
+            })
+        };
+        let began = Instant::now();
+        for _ in 0..3 {
+            fetch().await;
+        }
+        assert_eq!(began.elapsed(), Duration::from_millis(3));
+        for index in [3, 4] {
+            let together = futures::future::join_all((0..50).map(|_| fetch())).await;
+            assert!(together.iter().all(|mark| mark.unwrap().index == index));
+        }
+        assert_eq!(
+            began.elapsed(),
+            Duration::from_millis(3) + QUERY_INTERVAL + Duration::from_millis(1)
+        );
+    }
+
+    #[test]
+    fn a_response_is_reused_until_the_mark_changes() {
+        let (cache, mark) = (
+            ResponseCache::default(),
+            StateMark {
+                index: 1,
+                members: 7,
+            },
+        );
+        cache.put("a".to_owned(), mark, Bytes::from_static(b"x"));
+        assert_eq!(cache.get("a", &mark), Some(Bytes::from_static(b"x")));
+        assert_eq!(cache.get("b", &mark), None);
+        assert_eq!(cache.get("a", &StateMark { index: 2, ..mark }), None);
+        assert_eq!(cache.get("a", &StateMark { members: 8, ..mark }), None);
+        for number in 0..20 {
+            cache.put(number.to_string(), mark, Bytes::from(vec![0; 1 << 20]));
+        }
+        assert!(cache.entries.lock().len() < 17);
+    }
+}

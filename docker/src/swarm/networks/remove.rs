@@ -1,0 +1,101 @@
+//! `docker network rm` and `docker network prune`.
+
+use http::StatusCode;
+use serde_json::json;
+use swarm_agent::containers::NetworkView;
+use swarm_proto::defaults::GATEWAY_BRIDGE;
+use swarm_proto::v1::{InfoRequest, ListNetworksRequest, RemoveNetworkRequest};
+use tonic::Code;
+
+use super::{PREDEFINED, find, list_all, text};
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, ok};
+use crate::{Api, node};
+
+/// `network rm`
+pub async fn remove(req: ApiRequest) -> ApiResult {
+    let networks = list_all(&req.api).await?;
+    let reference = req.variable("id");
+    if PREDEFINED.contains(&reference) {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            format!("{reference} is a pre-defined network and cannot be removed"),
+        ));
+    }
+    let network = find(&networks, reference)?;
+    if text(network, "Name") == GATEWAY_BRIDGE {
+        return Err(ApiError::new(
+            StatusCode::FORBIDDEN,
+            format!("{GATEWAY_BRIDGE} is the egress gateway of this node's tasks and cannot be removed"),
+        ));
+    }
+    if text(network, "Scope") != "swarm" {
+        let handle = node::containers(&req.api)?;
+        handle.remove_network(text(network, "Id")).await?;
+        return Ok(empty(StatusCode::NO_CONTENT));
+    }
+    remove_overlay(&req.api, text(network, "Id")).await
+}
+
+/// Removes a swarm-scoped network.
+///
+/// # Errors
+/// Fails if the network is in use.
+pub async fn remove_overlay(api: &Api, id: &str) -> ApiResult {
+    let r#ref = id.to_owned();
+    (api.control())
+        .remove_network(RemoveNetworkRequest { r#ref })
+        .await?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+/// `network prune`
+pub async fn prune(req: ApiRequest) -> ApiResult {
+    let removed = remove_unused(&req).await?;
+    let removed = (!removed.is_empty()).then_some(removed);
+    ok(&json!({"NetworksDeleted": removed}))
+}
+
+/// Removes unused networks and returns their names.
+///
+/// # Errors
+/// Fails if a filter is not valid for networks, or if there is no leader.
+pub async fn remove_unused(req: &ApiRequest) -> Result<Vec<String>, ApiError> {
+    let filters = req.filters()?;
+    filters.only(&["label", "label!", "until"])?;
+    let until = filters.until()?;
+    let info = req.api.local().info(InfoRequest {}).await?.into_inner();
+    let mut removed: Vec<String> = Vec::new();
+    if let Some(handle) = req.api.containers() {
+        let chosen = |view: &NetworkView| {
+            let made = view.network.created_at.unwrap_or_default();
+            filters.labels(&view.network.labels) && until.is_none_or(|until| made.seconds < until)
+        };
+        removed = handle.prune_networks(chosen).await?;
+    }
+    let networks = match info.control_available {
+        true => req.api.networks(ListNetworksRequest::default()).await?,
+        false => Vec::new(),
+    };
+    for network in networks {
+        let spec = network.spec.clone().unwrap_or_default();
+        let annotations = spec.annotations.unwrap_or_default();
+        let created = network.meta.as_ref().and_then(|meta| meta.created_at);
+        let created = created.unwrap_or_default();
+        let young = until.is_some_and(|until| created.seconds >= until);
+        if spec.ingress || young || !filters.labels(&annotations.labels) {
+            continue;
+        }
+        let r#ref = network.id;
+        match (req.api.control())
+            .remove_network(RemoveNetworkRequest { r#ref })
+            .await
+        {
+            Ok(_) => removed.push(annotations.name),
+            // In use, or gone already.
+            Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
+            Err(status) => return Err(status.into()),
+        }
+    }
+    Ok(removed)
+}

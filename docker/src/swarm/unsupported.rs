@@ -1,0 +1,47 @@
+//! Endpoints of unsupported features. Lists are empty, and other requests fail with an explanation.
+
+use http::StatusCode;
+use serde_json::json;
+
+use crate::response::{ApiError, ApiResult, ok};
+use crate::request::ApiRequest;
+
+/// Returns an empty list.
+pub async fn none(_: ApiRequest) -> ApiResult {
+    ok(&json!([]))
+}
+
+/// `plugin install`
+pub async fn plugin(_: ApiRequest) -> ApiResult {
+    Err(ApiError::unsupported(
+        "plugins are not supported by this engine",
+    ))
+}
+
+/// `plugin inspect`, which never finds a plugin.
+pub async fn no_plugin(req: ApiRequest) -> ApiResult {
+    Err(ApiError::not_found(format!(
+        "plugin {:?} not found",
+        req.variable("name")
+    )))
+}
+
+/// `build`
+pub async fn build(_: ApiRequest) -> ApiResult {
+    Err(ApiError::new(
+        StatusCode::NOT_IMPLEMENTED,
+        "building images is not supported by this engine: build elsewhere, and push or load the image",
+    ))
+}
+
+/// `builder prune`
+pub async fn no_build_cache(_: ApiRequest) -> ApiResult {
+    ok(&json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
+}
+
+/// `commit`
+pub async fn commit(_: ApiRequest) -> ApiResult {
+    Err(ApiError::unsupported(
+        "committing a container to an image is not supported by this engine",
+    ))
+}
