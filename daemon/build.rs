@@ -1,11 +1,11 @@
-//! How `swarmd` is linked.
+//! Linker flags for `swarmd`.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // To a fixed address: of a position-independent program each process has a megabyte of pointers of its own, and
-    // there is a shim for each container.
+    // Link at a fixed address. Relocating a PIE costs each process about a megabyte of private
+    // memory, and there is one shim process per container.
     println!("cargo:rustc-link-arg-bin=swarmd=-no-pie");
-    // swarm-disk replaces these two of libc. A static program may have each name only once.
+    // swarm-disk overrides these two libc functions. A static binary cannot define a symbol twice.
     if std::env::var("CARGO_CFG_TARGET_FEATURE")
         .is_ok_and(|features| features.contains("crt-static"))
     {

@@ -1,6 +1,6 @@
-//! Which addresses a node tells others: from what the user wrote and what the machine has.
+//! Selects the advertise and listen addresses from the user's flags and the host's interfaces.
 //!
-//! Pure, but for [`local_addresses`], which asks the kernel.
+//! Pure, except for [`local_addresses`], which queries the kernel.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,65 +8,65 @@ use serde::{Deserialize, Serialize};
 use swarm_agent::network::bridges::DEFAULT_LINK;
 use swarm_proto::defaults::{API_PORT, GATEWAY_BRIDGE, INGRESS_LINK};
 
-/// How an address of this node was chosen, and so how to find it again after it has changed.
+/// How an address was selected, which determines how to rediscover it after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// The user wrote it down: no other will do.
+    /// The user gave the address literally, so no other address may replace it.
     Given,
     /// The user named this interface.
     Interface(String),
-    /// It was the only one there was, on this interface.
+    /// Auto-detected as the only candidate, on this interface.
     Found(String),
 }
 
-/// An address of this machine.
+/// An IP address assigned to an interface of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalAddress {
     /// Name of the interface.
     pub interface: String,
-    /// One of its addresses.
+    /// The IP address.
     pub addr: IpAddr,
 }
 
-/// Why no address could be chosen.
+/// An error in selecting an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// Neither an address nor an interface of this machine.
+    /// The value is neither an IP address nor an interface of this host.
     #[error(
         "{text:?} is neither an IP address (with or without a port) nor an interface of this machine"
     )]
     Invalid {
-        /// As given.
+        /// The value as given.
         text: String,
     },
-    /// The machine has no address that others could reach.
+    /// The host has no address that other nodes could reach.
     #[error(
         "could not find an IP address to advertise: this system has only loopback addresses - specify one with --advertise-addr"
     )]
     None,
-    /// The machine, or the interface, has several.
+    /// The host or the interface has several candidate addresses.
     #[error(
         "could not choose an IP address to advertise since this system has multiple addresses {place} ({list}) - specify one with --advertise-addr"
     )]
     Several {
         /// "on interface eth0" or "on different interfaces".
         place: String,
-        /// The addresses.
+        /// The candidate addresses.
         list: String,
     },
-    /// 0.0.0.0 is no address to reach anybody at.
+    /// The unspecified address (0.0.0.0 or ::) cannot be advertised.
     #[error("the advertise address must be a real address, not {addr}")]
     Unspecified {
-        /// As given.
+        /// The address as given.
         addr: IpAddr,
     },
 }
 
-/// The addresses of this machine's interfaces that are up, without loopback and link-local ones.
+/// Lists the addresses of all interfaces that are up, except loopback and link-local addresses.
 ///
 /// # Errors
-/// The kernel refuses to list them.
+/// Fails if `getifaddrs` fails.
 pub fn local_addresses() -> std::io::Result<Vec<LocalAddress>> {
     let mut found = Vec::new();
     for interface in nix::ifaddrs::getifaddrs()? {
@@ -100,9 +100,9 @@ pub fn local_addresses() -> std::io::Result<Vec<LocalAddress>> {
     Ok(found)
 }
 
-/// Links to containers are the node's own, not a way to it.
-pub fn is_for_containers(interface: &str) -> bool {
-    // Docker names them by 12 letters of the network's ID; "br-lan" is somebody else's.
+/// Returns whether `interface` is a container bridge, whose address other nodes cannot reach.
+pub fn is_container_bridge(interface: &str) -> bool {
+    // Docker names bridges after 12 hex digits of the network ID; "br-lan" is not such a bridge.
     let of_a_network = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
     matches!(
         interface,
@@ -110,8 +110,8 @@ pub fn is_for_containers(interface: &str) -> bool {
     ) || interface.strip_prefix("br-").is_some_and(of_a_network)
 }
 
-/// The address to advertise: `text` is an address, an address with a port, an
-/// interface, or empty for "the only one there is".
+/// Selects the advertise address. `text` is an address or an interface, with an optional port, or
+/// empty to auto-detect the host's only address.
 ///
 /// # Errors
 /// See [`AddressError`].
@@ -133,14 +133,14 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
     let candidates: Vec<&LocalAddress> = local
         .iter()
         .filter(|a| match name.is_empty() {
-            true => !is_for_containers(&a.interface),
+            true => !is_container_bridge(&a.interface),
             false => a.interface == name,
         })
         .collect();
     if candidates.is_empty() && !name.is_empty() {
         return Err(invalid(text));
     }
-    // Where there is one IPv4 address, IPv6 addresses beside it make no doubt.
+    // A single IPv4 address wins over any number of IPv6 addresses.
     let v4: Vec<_> = candidates.iter().filter(|a| a.addr.is_ipv4()).collect();
     let chosen = match (v4.as_slice(), candidates.as_slice()) {
         ([one], _) => one.addr,
@@ -163,7 +163,8 @@ pub fn advertise(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, Addre
     checked(SocketAddr::new(chosen, port))
 }
 
-/// How `chosen` came from the `text` that the user wrote; `None` if it is no address of this machine.
+/// Determines how `chosen` was derived from the user's `text`. Returns `None` if `chosen` is not
+/// an address of this host.
 #[must_use]
 pub fn origin(text: &str, chosen: IpAddr, local: &[LocalAddress]) -> Option<Origin> {
     let at = local.iter().find(|address| address.addr == chosen)?;
@@ -178,11 +179,11 @@ pub fn origin(text: &str, chosen: IpAddr, local: &[LocalAddress]) -> Option<Orig
     })
 }
 
-/// The address that a node has now whose address was `known`: the same while the machine has it.
+/// Returns `known` if the host still has that address, or else its replacement.
 ///
 /// # Errors
-/// It is gone, and nothing has clearly taken its place: a sentence that says what to do.
-pub fn again(known: IpAddr, origin: &Origin, local: &[LocalAddress]) -> Result<IpAddr, String> {
+/// Fails with a message for the operator if the address is gone and has no unambiguous replacement.
+pub fn rediscover(known: IpAddr, origin: &Origin, local: &[LocalAddress]) -> Result<IpAddr, String> {
     if local.iter().any(|address| address.addr == known) {
         return Ok(known);
     }
@@ -196,31 +197,34 @@ pub fn again(known: IpAddr, origin: &Origin, local: &[LocalAddress]) -> Result<I
     };
     let found = match origin {
         Origin::Given => None,
-        // No other interface: one for virtual machines may have the only address while a cable is out.
+        // Never switch interfaces: while a cable is unplugged, a VM bridge may have the only
+        // address.
         Origin::Interface(name) | Origin::Found(name) => only(name),
     };
     found.ok_or_else(|| {
         let list: Vec<String> = local
             .iter()
-            .filter(|address| !is_for_containers(&address.interface))
+            .filter(|address| !is_container_bridge(&address.interface))
             .map(|address| format!("{} on {}", address.addr, address.interface))
             .collect();
         match list.is_empty() {
             true => format!(
-                "this machine has no address yet that others could reach; it is known by {known}, and goes on as soon as its network is up"
+                "this host has no address yet that other nodes could reach; the node uses {known} \
+                 and resumes as soon as the network is up"
             ),
             false => format!(
-                "this machine has no longer the address {known} that it is known by (it has {}): give the address back, or let the node leave the swarm and join again",
+                "this host no longer has the node's address {known} (it has {}): restore that \
+                 address, or leave the swarm and join again",
                 list.join(", ")
             ),
         }
     })
 }
 
-/// The address that the API is bound to: "0.0.0.0:2377" when empty.
+/// Selects the address that the API binds to. An empty `text` means "0.0.0.0:2377".
 ///
 /// # Errors
-/// Not an address of that form.
+/// Fails if `text` is neither an address nor an interface with a single usable address.
 pub fn listen(text: &str, local: &[LocalAddress]) -> Result<SocketAddr, AddressError> {
     if text.is_empty() {
         return Ok(SocketAddr::from(([0, 0, 0, 0], API_PORT)));
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_taken_as_it_is_and_gets_the_port() {
+    fn a_literal_address_gets_the_default_port() {
         assert_eq!(
             advertise("10.1.2.3", &[]).unwrap().to_string(),
             "10.1.2.3:2377"
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_address_is_found() {
+    fn a_single_address_is_auto_detected() {
         let one = local(&[("eth0", "10.0.0.5"), ("eth0", "2001:db8::1")]);
         assert_eq!(advertise("", &one).unwrap().to_string(), "10.0.0.5:2377");
         assert_eq!(
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn several_addresses_are_named() {
+    fn ambiguous_addresses_are_listed_in_the_error() {
         let two = local(&[("eth0", "10.0.0.5"), ("eth1", "10.0.0.6")]);
         let error = advertise("", &two).unwrap_err().to_string();
         assert!(
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn invalid_addresses_are_rejected() {
         for text in ["nonsense", "eth9", "0.0.0.0", "10.0.0.0/8", "a:b:c", ":x"] {
             assert!(
                 advertise(text, &local(&[("eth0", "10.0.0.5")])).is_err(),
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn bridges_of_containers_are_taken_only_when_they_are_named() {
+    fn container_bridges_are_used_only_when_named() {
         let own = ("br-0123456789ab", "172.18.0.1");
         let all = local(&[("docker0", "172.17.0.1"), own, ("br-lan", "10.0.0.5")]);
         let chosen = |text: &str| advertise(text, &all).unwrap().ip().to_string();
@@ -324,29 +328,29 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_was_found_is_found_again() {
+    fn a_changed_address_is_rediscovered_on_its_interface() {
         let before = local(&[("eth0", "10.0.0.5"), ("eth0", "2001:db8::1")]);
         let known = "10.0.0.5".parse().unwrap();
         let after = |text: &str, now: &[(&str, &str)]| {
             let origin = origin(text, known, &before).unwrap();
-            again(known, &origin, &local(now)).map(|addr| addr.to_string())
+            rediscover(known, &origin, &local(now)).map(|addr| addr.to_string())
         };
         type Case<'a> = (&'a str, &'a [(&'a str, &'a str)], Option<&'a str>);
         let cases: &[Case<'_>] = &[
-            // Nothing has changed, or something else has.
+            // The address is unchanged.
             (
                 "",
                 &[("eth0", "10.0.0.5"), ("eth1", "10.9.0.1")],
                 Some("10.0.0.5"),
             ),
             ("10.0.0.5", &[("eth0", "10.0.0.5")], Some("10.0.0.5")),
-            // It has moved to another interface.
+            // The address moved to another interface.
             (
                 "eth0",
                 &[("bond0", "10.0.0.5"), ("eth0", "10.9.0.1")],
                 Some("10.0.0.5"),
             ),
-            // DHCP gave another one.
+            // DHCP assigned a new address.
             (
                 "",
                 &[("eth0", "10.0.0.7"), ("eth1", "10.9.0.1")],
@@ -358,10 +362,10 @@ mod tests {
                 Some("10.0.0.7"),
             ),
             ("eth0:2400", &[("eth0", "10.0.0.7")], Some("10.0.0.7")),
-            // Another interface is another way.
+            // Addresses on other interfaces are not used.
             ("", &[("virbr0", "192.168.122.1")], None),
             ("eth0", &[("ens3", "10.0.0.7")], None),
-            // Written down, not clear, of another family, not there yet.
+            // Given literally, ambiguous, of another family, or not assigned yet.
             ("10.0.0.5", &[("eth0", "10.0.0.7")], None),
             ("10.0.0.5:2377", &[("eth0", "10.0.0.7")], None),
             ("", &[("eth0", "10.0.0.7"), ("eth0", "10.0.0.8")], None),
@@ -378,7 +382,7 @@ mod tests {
                 None => {
                     let error = found.unwrap_err();
                     let now: Vec<_> = (now.iter())
-                        .filter(|(interface, _)| !is_for_containers(interface))
+                        .filter(|(interface, _)| !is_container_bridge(interface))
                         .collect();
                     let what_to_do = if now.is_empty() {
                         "as soon as"
@@ -393,13 +397,13 @@ mod tests {
                 }
             }
         }
-        // One that others translate to this machine's never was its own.
-        let outside = "203.0.113.9".parse().unwrap();
-        assert_eq!(origin("203.0.113.9", outside, &before), None);
+        // A NAT address is not a local address, so it has no origin.
+        let nat_addr = "203.0.113.9".parse().unwrap();
+        assert_eq!(origin("203.0.113.9", nat_addr, &before), None);
     }
 
     #[test]
-    fn listening_is_everywhere_by_default() {
+    fn the_default_listen_address_is_the_wildcard() {
         assert_eq!(listen("", &[]).unwrap().to_string(), "0.0.0.0:2377");
         assert_eq!(
             listen("127.0.0.1", &[]).unwrap().to_string(),

@@ -1,4 +1,5 @@
-//! Keeps a manager's key file sealed with the cluster's unlock key, or open while there is none.
+//! Keeps a manager's key file encrypted with the cluster's unlock key, or in plain text while
+//! autolock is off.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use swarm_store::Consensus;
 
 use crate::timing::{START_RETRY, START_RETRY_MAX};
 
-/// Never ends by itself.
+/// Re-encrypts the key file whenever the unlock key changes. Runs until it is dropped.
 pub(crate) async fn follow(consensus: Arc<dyn Consensus>, keys: KeyStore) {
     let mut state = consensus.store().state();
     loop {
@@ -17,7 +18,7 @@ pub(crate) async fn follow(consensus: Arc<dyn Consensus>, keys: KeyStore) {
             state = consensus.store().wait_for(state.index() + 1).await;
             continue;
         }
-        // A replica that is catching up passes through keys of the past.
+        // A replica that is catching up sees outdated keys, so confirm with a linearizable read.
         let Ok(newest) = consensus.read().await else {
             tokio::time::sleep(START_RETRY).await;
             continue;
@@ -26,7 +27,7 @@ pub(crate) async fn follow(consensus: Arc<dyn Consensus>, keys: KeyStore) {
         if let Err(error) = keys.seal_with(key_of(&state)) {
             tracing::error!(
                 error = chain(&error),
-                "this manager still has the unlock key from before"
+                "cannot re-encrypt the key file; this manager still needs the previous unlock key"
             );
             tokio::time::sleep(START_RETRY_MAX).await;
         }

@@ -1,6 +1,6 @@
-//! Backups on a schedule. Every manager writes its own, so that one is left whichever are lost.
+//! Scheduled backups. Every manager writes its own, so any surviving manager has a backup.
 //!
-//! The files say when the last one was made: a manager that was off catches up.
+//! The time of the last backup is read from the file names, so a manager catches up after downtime.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::Write as _;
@@ -22,15 +22,16 @@ use tokio::sync::watch;
 
 use crate::timing::BACKUP_RETRY;
 
-/// The beginning of a file's name; the manager's ID follows, since several may share a directory.
+/// Format of the file name prefix. The node ID follows, because managers may share a directory.
 const NAME: &str = "swarm-%Y%m%dT%H%M%SZ";
 
 fn schedule_of(state: &State) -> Option<&BackupSchedule> {
     state.cluster()?.backup_schedule.as_ref()
 }
 
-/// Follows the cluster's schedule, and tells `errors` why a backup was not written. Never ends by itself.
-pub(crate) async fn keep(
+/// Writes backups on the cluster's schedule and publishes the last error, or an empty string, to
+/// `errors`. Runs until it is dropped.
+pub(crate) async fn run_schedule(
     consensus: Arc<dyn Consensus>,
     node: NodeId,
     errors: watch::Sender<String>,
@@ -46,7 +47,7 @@ pub(crate) async fn keep(
                 Ok(wait) => wait,
                 Err(failure) => {
                     error = format!("{}: {failure:#}", schedule.dir);
-                    tracing::error!(error, "no backup was written");
+                    tracing::error!(error, "scheduled backup failed");
                     span(schedule.every.as_ref(), BACKUP_RETRY)
                 }
             }
@@ -58,18 +59,19 @@ pub(crate) async fn keep(
                 state = store.wait_for(state.index() + 1).await;
             }
         };
-        // Either is a reason to look again.
+        // Check again after the timeout or a change of the schedule, whichever comes first.
         let _ = tokio::time::timeout(wait, changed).await;
     }
 }
 
 async fn attempt(consensus: &dyn Consensus, node: &NodeId) -> Result<Duration> {
-    // A manager that is cut off would give an old state a new date.
+    // Use a linearizable read: a partitioned manager would save stale state under a new date.
     let (state, end) = (consensus.read().await?, format!("-{node}.backup"));
     tokio::task::spawn_blocking(move || write_if_due(&state, &end, Timestamp::now())).await?
 }
 
-/// Returns how long it is until the next is due. Old ones go only after a new one is on disk.
+/// Writes a backup if one is due, and returns the time until the next one. Deletes old backups
+/// only after the new one is durable.
 fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
     let Some(schedule) = schedule_of(state) else {
         return Ok(BACKUP_RETRY);
@@ -80,14 +82,14 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
     );
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let older = own_files(dir, end)?;
-    // One from the future was written by a clock that was wrong.
+    // Skip backups dated in the future: they were written while the clock was wrong.
     let age = older
         .iter()
         .find_map(|(at, _)| Duration::try_from(now.duration_since(*at)).ok());
     if let Some(age) = age.filter(|age| *age < every) {
         return Ok(every - age);
     }
-    let key = BackupKey::from_bytes(&schedule.key).context("the schedule has no key")?;
+    let key = BackupKey::from_bytes(&schedule.key).context("the backup schedule has no encryption key")?;
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(&key.seal(&state.encode()))?;
     file.as_file().sync_all()?;
@@ -99,7 +101,7 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
     Ok(every)
 }
 
-/// Newest first.
+/// Lists the backups in `dir` whose names end with `end`, newest first.
 fn own_files(dir: &Path, end: &str) -> Result<Vec<(Timestamp, PathBuf)>> {
     let dated = fs::read_dir(dir)?.flatten().filter_map(|entry| {
         let at = DateTime::strptime(NAME, entry.file_name().to_str()?.strip_suffix(end)?).ok()?;

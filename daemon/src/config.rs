@@ -1,6 +1,6 @@
 //! The daemon's settings: command line and `/etc/swarm/swarmd.toml`.
 //!
-//! Everything is parsed and every bad value reported before anything starts.
+//! All values are validated, and all errors reported together, before anything starts.
 
 use std::path::{Path, PathBuf};
 
@@ -9,72 +9,73 @@ use nix::unistd::{AccessFlags, access};
 use serde::Deserialize;
 use swarm_proto::v1::GenericResource;
 
-/// The node process: agent always, manager when the node has that role.
+/// The swarm node daemon. Runs the agent on every node, and the manager on manager nodes.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "swarmd", version)]
 pub struct Args {
-    /// What the node must not lose: identity, raft log, images, containers
+    /// Directory for persistent state: identity, Raft log, images, containers
     #[arg(long, default_value = "/var/lib/swarm", env = "SWARM_DATA_DIR")]
     pub data_dir: PathBuf,
-    /// What may go at a reboot: sockets and namespaces
+    /// Directory for runtime state that need not survive a reboot: sockets, namespaces
     #[arg(long, default_value = "/run/swarm", env = "SWARM_RUN_DIR")]
     pub run_dir: PathBuf,
-    /// Settings; a file that is absent is an empty one
+    /// Configuration file; the defaults apply if it does not exist
     #[arg(long, default_value = "/etc/swarm/swarmd.toml", env = "SWARM_CONFIG")]
     pub config: PathBuf,
-    /// Log as JSON, a line each
+    /// Log in JSON format, one object per line
     #[arg(long)]
     pub log_json: bool,
-    /// Say what is wrong with the settings, all of it at once, and end
+    /// Validate the configuration file, report all errors, and exit
     #[arg(long)]
     pub check_config: bool,
-    /// Stop all containers of this node, remove its networks, and end: for when swarmd is not to run any more
+    /// Stop all containers on this node, remove its networks, and exit; for use before removing
+    /// swarmd
     #[arg(long)]
     pub down: bool,
-    /// Print the feature level of this build, and end
+    /// Print the feature level of this build and exit
     #[arg(long)]
     pub feature_level: bool,
 }
 
-/// What the file may say.
+/// The contents of the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct File {
-    /// Registries (host:port) that are spoken to without TLS.
+    /// Registries (host:port) to access without TLS.
     pub insecure_registries: Vec<String>,
-    /// Where images of Docker's registry are looked for first: "http://host:port".
+    /// Mirrors to try before Docker Hub: "http://host:port".
     pub registry_mirrors: Vec<String>,
-    /// Programs that have credentials, by registry: a path, or NAME for `docker-credential-NAME`.
+    /// Credential helpers by registry: a path, or NAME for `docker-credential-NAME`.
     pub credential_helpers: std::collections::BTreeMap<String, String>,
-    /// Directories with descriptions of devices, for `--gpus`; default /etc/cdi and /var/run/cdi.
+    /// Directories with CDI device specs, for `--gpus`; default /etc/cdi and /var/run/cdi.
     pub cdi_spec_dirs: Option<Vec<std::path::PathBuf>>,
     /// "builtin" (default), or the path of crun or runc.
     pub oci_runtime: Option<String>,
-    /// Cgroup that the containers' cgroups are made in; default "/swarm".
+    /// Parent cgroup of all containers; default "/swarm".
     pub cgroup_parent: Option<String>,
     /// Size at which a container's log file is rotated, in bytes; default 10 MiB.
     pub log_max_size: Option<u64>,
     /// Log files kept per container; default 5.
     pub log_max_files: Option<u32>,
-    /// Where Docker's API is served over TLS: "0.0.0.0:2376". Not at all without it.
+    /// Address for the Docker API over TLS, such as "0.0.0.0:2376"; disabled by default.
     pub docker_listen: Option<std::net::SocketAddr>,
-    /// The same for the whole cluster as one engine: "0.0.0.0:3376".
+    /// Address for the cluster-wide Docker API over TLS, such as "0.0.0.0:3376".
     pub cluster_listen: Option<std::net::SocketAddr>,
-    /// Where Prometheus gets its figures, over plain HTTP: "127.0.0.1:9323". Not at all without it.
+    /// Address for Prometheus metrics over HTTP, such as "127.0.0.1:9323"; disabled by default.
     pub metrics_listen: Option<std::net::SocketAddr>,
-    /// Certificate of the web page, in PEM, instead of one that this node makes.
+    /// TLS certificate (PEM) of the dashboard; by default the node generates one.
     pub dashboard_certificate: Option<PathBuf>,
-    /// Its key.
+    /// Private key for `dashboard_certificate`.
     pub dashboard_key: Option<PathBuf>,
-    /// Names that people reach both by, beside those of the host.
+    /// Extra names and addresses for the server certificate of both Docker API listeners.
     pub docker_names: Vec<String>,
     /// Labels of this node, for constraints `engine.labels.x`.
     pub engine_labels: std::collections::HashMap<String, String>,
-    /// What this node has for one task at a time: "gpu=UUID" for each with a name, "ssd=3" for so many.
+    /// Resources that tasks reserve exclusively: "gpu=UUID" for a named one, "ssd=3" for a count.
     pub generic_resources: Vec<String>,
 }
 
-/// Reads the lines of `generic-resources`, which were checked.
+/// Parses the entries of `generic-resources`, which must already be validated.
 #[must_use]
 pub fn generic_resources(lines: &[String]) -> Vec<GenericResource> {
     let mut found: Vec<GenericResource> = Vec::new();
@@ -100,40 +101,41 @@ fn missing(key: &str, path: Option<&Path>, flags: AccessFlags) -> Option<String>
     Some(format!("{key}: {}: {}", path?.display(), error.desc()))
 }
 
-/// A settings file that cannot be used.
+/// An error in loading the configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It has values that make no sense: all of them, one a line.
+    /// The file has invalid values.
     #[error("{path}: {problems}")]
     Invalid {
         /// The file.
         path: PathBuf,
-        /// One a line.
+        /// All validation errors, one per line.
         problems: String,
     },
 }
 
 impl File {
-    /// Reads the file; an absent one is empty.
+    /// Reads the file. A missing file yields the defaults.
     ///
     /// # Errors
-    /// It cannot be read, or has bad values: all of them are named.
+    /// Fails if the file cannot be read or has invalid values; the error lists all of them.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         Self::read(path, |file| file.missing_runtime().into_iter().collect())
     }
 
-    /// The same, and it looks for the files of the web page too. Without those, `swarmd` still starts.
+    /// Like [`File::load`], but also checks that the dashboard's certificate and key are readable.
+    /// `swarmd` starts without them.
     ///
     /// # Errors
-    /// As [`File::load`].
+    /// Fails like [`File::load`], or if one of those files is unreadable.
     pub fn check(path: &Path) -> Result<Self, ConfigError> {
         Self::read(path, Self::missing_files)
     }
@@ -152,7 +154,7 @@ impl File {
         }
     }
 
-    /// What only this machine can tell: tasks would find out one by one.
+    /// Checks that the OCI runtime is executable; otherwise every task would fail separately.
     fn missing_runtime(&self) -> Option<String> {
         let path = self.oci_runtime.as_deref().map(Path::new);
         missing(
@@ -163,26 +165,26 @@ impl File {
     }
 
     fn missing_files(&self) -> Vec<String> {
-        let of_page = [
+        let dashboard = [
             ("dashboard-certificate", &self.dashboard_certificate),
             ("dashboard-key", &self.dashboard_key),
         ];
-        let of_page = of_page.map(|(key, path)| missing(key, path.as_deref(), AccessFlags::R_OK));
-        of_page
+        let dashboard = dashboard.map(|(key, path)| missing(key, path.as_deref(), AccessFlags::R_OK));
+        dashboard
             .into_iter()
             .chain([self.missing_runtime()])
             .flatten()
             .collect()
     }
 
-    /// `more` finds what is wrong beyond the text.
+    /// Parses and validates `text`. `more` adds checks that depend on the host.
     pub(crate) fn parse_with(
         text: &str,
         more: impl Fn(&Self) -> Vec<String>,
     ) -> Result<Self, String> {
         let all: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
         let mut problems = Vec::new();
-        // Each key by itself, so that one that is wrong hides no other.
+        // Deserialize each key separately, so that one invalid key does not hide the others.
         let mut good = toml::Table::new();
         for (key, value) in all {
             let alone = toml::Table::from_iter([(key.clone(), value.clone())]);
@@ -207,7 +209,8 @@ impl File {
                 || registry.contains('/')
             {
                 problems.push(format!(
-                    "credential-helpers: {registry:?} = {name:?} is not \"host:port\" = \"NAME\", for docker-credential-NAME, or the path of a program"
+                    "credential-helpers: {registry:?} = {name:?} is invalid: expected \
+                     \"host:port\" = \"NAME\" (runs docker-credential-NAME) or an absolute path"
                 ));
             }
         }
@@ -232,18 +235,18 @@ impl File {
         for name in &file.docker_names {
             if !swarm_identity::docker::is_server_name(name) {
                 problems.push(format!(
-                    "docker-names: {name:?} is neither the name nor the address of a host"
+                    "docker-names: {name:?} is not a valid hostname or IP address"
                 ));
             }
         }
         if file.dashboard_certificate.is_some() != file.dashboard_key.is_some() {
             problems.push(
-                "dashboard-certificate, dashboard-key: one is of no use without the other"
+                "dashboard-certificate, dashboard-key: set both or neither"
                     .to_owned(),
             );
         }
         if file.docker_names.len() > 32 {
-            problems.push("docker-names: more than 32".to_owned());
+            problems.push("docker-names: at most 32 names are allowed".to_owned());
         }
         if let Some(parent) = &file.cgroup_parent
             && (!parent.starts_with('/') || parent.split('/').any(|part| part == ".."))
@@ -251,7 +254,7 @@ impl File {
             problems.push(format!("cgroup-parent: {parent:?} is not an absolute path"));
         }
         if file.log_max_size.is_some_and(|size| size < 64 << 10) {
-            problems.push("log-max-size: less than 64 KiB".to_owned());
+            problems.push("log-max-size: must be at least 64 KiB".to_owned());
         }
         if file.log_max_files == Some(0) {
             problems.push("log-max-files: at least one file is needed".to_owned());
@@ -266,7 +269,7 @@ impl File {
                 .is_some_and(|(kind, value)| good(kind) && good(value) && !value.starts_with('-'))
             {
                 problems.push(format!(
-                    "generic-resources: {line:?} is neither \"gpu=NAME\" nor \"ssd=3\""
+                    "generic-resources: {line:?} is not KIND=NAME or KIND=COUNT, such as \"ssd=3\""
                 ));
             }
         }
@@ -281,7 +284,7 @@ impl File {
                     && own.port() == other.port()
                     && (own == *other || own.ip().is_unspecified() || other.ip().is_unspecified())
                 {
-                    problems.push(format!("{key}: {other_key} has port {} too", own.port()));
+                    problems.push(format!("{key}: port {} is also used by {other_key}", own.port()));
                 }
             }
         }
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_on_this_machine_is_told_with_the_rest() {
+    fn missing_files_are_reported_with_other_errors() {
         let text = r#"
             oci-runtime = "/nowhere"
             dashboard-certificate = "/nowhere"
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_runtime_that_is_not_there_is_named() {
+    fn a_missing_runtime_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("swarmd.toml");
         let text = |runtime: &str| format!("oci-runtime = \"{runtime}\"\n");

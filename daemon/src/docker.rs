@@ -1,4 +1,4 @@
-//! Docker's API on this node: its socket, and the services behind it.
+//! Connects the Docker API to this node: unix sockets, gRPC backend and access to other nodes.
 
 use std::io;
 use std::path::Path;
@@ -20,25 +20,26 @@ use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::Node;
-use crate::switch::{ManagerSlot, Switch};
-use crate::timing::OWN_API_MAX;
+use crate::router::{ManagerSlot, LocalRouter};
+use crate::timing::LOCAL_CONNECT_TIMEOUT;
 
-/// The group whose members may use Docker's socket, where there is one. As with Docker, that makes them root.
+/// Group that owns the Docker sockets, if it exists. As with Docker, its members are effectively
+/// root.
 const GROUP: &str = "docker";
-/// Bytes that may wait in each direction of a connection inside this process.
+/// Buffer size of an in-process connection, in bytes per direction.
 const BUFFER: usize = 64 << 10;
-/// Connections inside this process that wait to be served.
-const WAITING: usize = 64;
+/// Accept backlog for in-process connections.
+const BACKLOG: usize = 64;
 
-/// In the run directory: this node.
+/// Name of the socket for this node's Docker API, in the run directory.
 pub const NODE_SOCKET: &str = "docker.sock";
-/// In the run directory: the whole cluster as one engine.
+/// Name of the socket for the cluster-wide Docker API, in the run directory.
 pub const CLUSTER_SOCKET: &str = "cluster.sock";
 
-/// Listens for clients of Docker's API.
+/// Binds a unix socket for the Docker API.
 ///
 /// # Errors
-/// The socket cannot be made.
+/// Fails if the socket cannot be bound, or its group cannot be set.
 pub async fn listen(path: &Path) -> io::Result<LocalListener> {
     let listener = LocalListener::bind(path).await?;
     if let Ok(Some(group)) = Group::from_name(GROUP) {
@@ -47,7 +48,7 @@ pub async fn listen(path: &Path) -> io::Result<LocalListener> {
     Ok(listener)
 }
 
-/// What the engine says of itself.
+/// Returns the version and data directory that the Docker API reports.
 #[must_use]
 pub fn about(data_dir: &Path) -> About {
     About {
@@ -56,58 +57,58 @@ pub fn about(data_dir: &Path) -> About {
     }
 }
 
-/// What the local socket serves, for callers in this process: with the same checks.
+/// Wraps the local socket's gRPC services for in-process callers, with the same authorization.
 #[must_use]
-pub fn services(switch: Switch) -> Services {
-    let authorized = AuthorizeLayer::new().layer(switch);
+pub fn services(router: LocalRouter) -> Services {
+    let authorized = AuthorizeLayer::new().layer(router);
     on_behalf_of(
         Arc::new(Person::admin("swarmd")),
         BoxCloneSyncService::new(authorized),
     )
 }
 
-/// The API of every node of the cluster, for as long as this one is a manager.
-pub struct Reach {
+/// Connects to the Docker API of any node in the cluster. Works only on a manager.
+pub struct NodeConnector {
     node: Weak<Node>,
     slot: ManagerSlot,
     own: mpsc::Sender<DuplexStream>,
 }
 
-impl Reach {
-    /// With the connections to this node itself, for [`incoming`].
+impl NodeConnector {
+    /// Creates the connector, and the receiver of its connections to this node for [`incoming`].
     #[must_use]
     pub fn new(node: &Arc<Node>, slot: ManagerSlot) -> (Arc<Self>, mpsc::Receiver<DuplexStream>) {
-        let (own, connections) = mpsc::channel(WAITING);
+        let (own, connections) = mpsc::channel(BACKLOG);
         let node = Arc::downgrade(node);
         (Arc::new(Self { node, slot, own }), connections)
     }
 
-    /// To this node itself: in memory.
-    async fn here(&self) -> Result<Box<dyn Io>, Refusal> {
+    /// Opens an in-memory connection to this node.
+    async fn connect_local(&self) -> Result<Box<dyn Io>, Refusal> {
         let (near, far) = tokio::io::duplex(BUFFER);
-        let sent = self.own.send_timeout(far, OWN_API_MAX).await;
+        let sent = self.own.send_timeout(far, LOCAL_CONNECT_TIMEOUT).await;
         sent.map_err(|_| Status::unavailable("this node is too busy, or is stopping: try again"))?;
         Ok(Box::new(near))
     }
 }
 
-impl Nodes for Reach {
+impl Nodes for NodeConnector {
     fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Refusal>> {
         let node_id = NodeId::from(node_id);
         Box::pin(async move {
-            let refused = || Status::unavailable(self.slot.refusal());
+            let refused = || Status::unavailable(self.slot.unavailable_reason());
             let node = self.node.upgrade().ok_or_else(refused)?;
-            let manager = node.ask_manager(|manager| (manager.node_id(), manager.relay().clone()));
+            let manager = node.query_manager(|manager| (manager.node_id(), manager.relay().clone()));
             let (own, relay) = manager.await.ok_or_else(refused)?;
             if own == node_id {
-                return self.here().await;
+                return self.connect_local().await;
             }
             Ok(Box::new(relay.connect(&node_id).await?) as Box<dyn Io>)
         })
     }
 }
 
-/// Clients at a socket.
+/// Accepts Docker API clients on a unix socket.
 pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
     let client = |connection: Connection| {
         let person = connection.info().person.clone();
@@ -122,7 +123,7 @@ pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
         .map(move |connection| connection.map(client))
 }
 
-/// All who ask this node's API: clients at its socket, managers of the cluster, and this process itself.
+/// Merges the clients of this node's Docker API: unix socket, manager tunnels and this process.
 pub fn incoming(
     socket: LocalListener,
     managers: mpsc::Receiver<Tunnel>,

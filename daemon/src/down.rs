@@ -1,4 +1,4 @@
-//! `swarmd --down`: as when the machine is shut down, but for the machine.
+//! `swarmd --down`: stops everything that swarmd runs on this host, as a host shutdown would.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use swarm_agent::containers::unmount_all;
 use swarm_agent::network::Dataplane;
 use swarm_agent::runtime::{ContainerState, Runtime};
 
-/// Stops all containers of this node, tasks' and persons' own, and takes their networks and what is mounted as volumes out
-/// of the kernel. What they have written stays, and the next swarmd starts what is to run.
+/// Stops all task containers and standalone containers, removes their networks and unmounts their
+/// volumes. Their data remains, and the next swarmd starts the containers that should run.
 ///
 /// The containers stop concurrently, each with its own stop grace period.
 ///
 /// # Errors
-/// The runtime or the kernel cannot be asked what they have, or something cannot be removed.
+/// Fails if the containers cannot be listed, or a mount or network cannot be removed.
 pub async fn take_down(
     runtime: &dyn Runtime,
     dataplane: &dyn Dataplane,
@@ -25,11 +25,11 @@ pub async fn take_down(
         containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
     let stopped = running.map(|container| async move {
         if let Err(error) = runtime.stop(&container.owner, container.stop_grace).await {
-            tracing::warn!(%error, owner = container.owner.in_words(), "a container resists");
+            tracing::warn!(%error, owner = container.owner.in_words(), "cannot stop container");
         }
     });
     join_all(stopped).await;
-    // Whoever removes the directory must not remove what others have.
+    // Unmount, so that deleting the data directory does not delete data on mounted file systems.
     unmount_all(&data_dir.join("volumes")).context("unmounting volumes")?;
     dataplane.reconcile_own(Vec::new(), Vec::new()).await?;
     Ok(dataplane.teardown().await?)

@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: the settings file, the membership file, addresses as users write them.
+//! Fuzz targets for the configuration file, `node.json` and address flags.
 //!
-//! Each function panics when a rule is broken; `seeds` gives inputs that are valid. Only in
-//! builds with the feature `fuzzing`.
+//! Each function panics if an invariant is violated; `seeds` provides valid inputs. Built only
+//! with the `fuzzing` feature.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use crate::address::{LocalAddress, advertise, listen};
 use crate::config::File;
 use crate::settings::Settings;
 
-/// The first byte chooses what the text is.
+/// Runs one of the three parsers, selected by the first byte, on the remaining bytes.
 pub fn daemon_config(data: &[u8]) {
     let Some((&kind, rest)) = data.split_first() else {
         return;
@@ -52,7 +52,7 @@ fn addresses(text: &str) {
     });
     if let Ok(found) = advertise(text, &local) {
         assert!(!found.ip().is_unspecified());
-        // What it means is itself an address that means the same.
+        // The selected address must round-trip through its text form.
         assert_eq!(advertise(&found.to_string(), &[]), Ok(found));
     }
     if let Ok(found) = listen(text, &local) {
@@ -62,7 +62,7 @@ fn addresses(text: &str) {
 
 /// Valid inputs.
 pub mod seeds {
-    /// For [`super::daemon_config`].
+    /// Returns valid inputs for [`super::daemon_config`].
     #[must_use]
     pub fn daemon_config() -> Vec<Vec<u8>> {
         [

@@ -1,4 +1,4 @@
-//! What `swarm init` asks for, checked: pure.
+//! Validates a `swarm init` request and applies its defaults. Performs no I/O.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use swarm_proto::defaults::{
 use swarm_proto::v1::InitRequest;
 use swarm_proto::{ClusterId, NodeId};
 
-/// The parameters of a new cluster, or one sentence on what is wrong with the request.
+/// Converts the request into the parameters of a new cluster.
 ///
 /// # Errors
-/// A pool, length, port or duration that cannot be used.
+/// Fails if an address pool, mask length, port or duration is invalid.
 pub fn params(
     request: &InitRequest,
     hostname: &str,
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_a_sentence() {
+    fn invalid_parameters_are_rejected_with_a_reason() {
         let pool = |text: &str| {
             let text = text.to_owned();
             with(|request| request.default_addr_pool = vec![text])

@@ -1,6 +1,6 @@
-//! The life of a node, as a library: what `swarmd` runs on a machine, and a simulation on none.
+//! The node lifecycle as a library, shared by `swarmd` and the simulation.
 //!
-//! [`Node`] owns everything; [`Environment`] is what it stands on. Starts nothing by itself.
+//! [`Node`] owns all components; [`Environment`] supplies their external dependencies.
 
 pub mod address;
 mod autolock;
@@ -9,21 +9,22 @@ pub mod config;
 pub mod docker;
 pub mod down;
 pub mod environment;
-pub mod figures;
+pub mod metrics;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod here;
+pub mod query_context;
+pub mod host;
 mod init;
-mod local;
+mod local_service;
 pub mod manager;
 pub mod member;
 pub mod node;
 mod raft_dir;
-mod recovery;
-pub mod remote;
+mod recovery_service;
+pub mod docker_tls;
 pub mod settings;
-mod survivor;
-pub mod switch;
+mod quorum_recovery;
+pub mod router;
 pub mod timing;
 pub mod upgrade;
 pub mod usage;
@@ -41,11 +42,12 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
 
-pub use crate::environment::{Environment, Host, ThisHost, Tune};
-use crate::here::Here;
-use crate::local::LocalService;
+pub use crate::environment::{Environment, Tune};
+pub use crate::host::{Host, SystemHost};
+use crate::query_context::NodeQueryContext;
+use crate::local_service::LocalService;
 pub use crate::node::Node;
-pub use crate::switch::{ManagerSlot, Switch};
+pub use crate::router::{ManagerSlot, LocalRouter};
 
 /// Services that every node has on its local socket.
 const OWN_SERVICES: &[&str] = &[
@@ -58,28 +60,29 @@ const OWN_SERVICES: &[&str] = &[
     "/grpc.reflection.v1alpha.ServerReflection/",
 ];
 
-/// What a node's local socket serves: its own services, and the managers' while it is one. `nodes` are the others.
+/// Builds the gRPC services of the local socket: the node's own, plus the manager's while one runs.
+/// `nodes` connects to the other nodes.
 ///
 /// # Errors
-/// The built-in descriptions of the services cannot be read.
+/// Fails if the embedded protobuf descriptors cannot be decoded.
 pub fn local_services(
     node: &Arc<Node>,
     slot: ManagerSlot,
     nodes: Arc<dyn Nodes>,
-) -> Result<Switch> {
+) -> Result<LocalRouter> {
     let local = LocalService::new(Arc::clone(node));
     let local = NodeLocalServer::new(local).max_decoding_message_size(MESSAGE_MAX);
-    let here = Here::new(node, slot.clone(), nodes);
-    let insight = InsightServer::new(InsightService::new(here, system_clock()));
+    let context = NodeQueryContext::new(node, slot.clone(), nodes);
+    let insight = InsightServer::new(InsightService::new(context, system_clock()));
     let routes = Routes::new(local)
         .add_service(insight)
-        .add_service(recovery::service(node));
-    // A listener serves as long as it is there: the empty name is the server itself.
+        .add_service(recovery_service::service(node));
+    // The default reporter marks the server as a whole (the empty service name) as serving.
     let routes = with_reflection(routes, HealthReporter::new())?;
-    Ok(Switch::new(routes, OWN_SERVICES, slot))
+    Ok(LocalRouter::new(routes, OWN_SERVICES, slot))
 }
 
-/// Adds what every listener has: reflection, so that clients need no .proto files, and health.
+/// Adds the health service, and reflection so that clients need no .proto files.
 pub(crate) fn with_reflection(routes: Routes, health: HealthReporter) -> Result<Routes> {
     let reflection = || {
         tonic_reflection::server::Builder::configure()

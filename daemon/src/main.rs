@@ -1,4 +1,4 @@
-//! `swarmd`: one process per host. Agent always, manager when the node has that role.
+//! `swarmd`, the node daemon. Runs the agent on every node, and the manager on manager nodes.
 
 use std::ffi::{c_char, c_int};
 use std::fs::DirBuilder;
@@ -23,14 +23,14 @@ use swarm_agent::relay::Relay;
 use swarm_agent::runtime::{OciEngine, OciRuntime, RuntimeConfig};
 use swarm_daemon::config::{Args, File, generic_resources};
 use swarm_daemon::down::take_down;
-use swarm_daemon::figures::Figures;
-use swarm_daemon::here::Here;
-use swarm_daemon::remote::Remote;
-use swarm_daemon::timing::STOP_MAX;
+use swarm_daemon::metrics::MetricsServer;
+use swarm_daemon::query_context::NodeQueryContext;
+use swarm_daemon::docker_tls::DockerTls;
+use swarm_daemon::timing::SHUTDOWN_TIMEOUT;
 use swarm_daemon::upgrade::builds::Builds;
-use swarm_daemon::upgrade::process::{Handover, Part, reap_inherited};
+use swarm_daemon::upgrade::process::{Handover, ProcessRole, reap_inherited};
 use swarm_daemon::upgrade::service::Service as Upgrade;
-use swarm_daemon::{Environment, ManagerSlot, Node, ThisHost, docker, local_services, usage};
+use swarm_daemon::{Environment, ManagerSlot, Node, SystemHost, docker, local_services, usage};
 use swarm_dashboard::{Dashboard, Parts};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_docker::{Api, on_behalf_of, serve as serve_docker, serve_cluster};
@@ -40,18 +40,19 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Largest piece of a message on the local socket, where `exec` carries gigabytes and nobody else waits.
-const LOCAL_FRAME: u32 = 256 << 10;
-/// What is logged unless `RUST_LOG` says otherwise. The raft core tells of every vote, and a member
-/// that is cut off asks for votes all the time; who leads is told by us.
-const LOGGED: &str = "info,openraft=warn";
+/// HTTP/2 frame size limit on the local socket. Large, because `exec` can carry gigabytes and
+/// shares its connection with no other client.
+const LOCAL_FRAME_MAX: u32 = 256 << 10;
+/// Log filter used when `RUST_LOG` is unset. openraft logs every vote, and a partitioned member
+/// requests votes continuously; swarmd logs leader changes itself.
+const DEFAULT_LOG_FILTER: &str = "info,openraft=warn";
 
 fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
-        look_up_without_modules();
+        configure_static_nss();
     }
-    // Containers' shims and the name server are this binary too, started again; they
-    // must be single-threaded, so they come before everything else.
+    // Container shims and the DNS server re-execute this binary. They must be single-threaded, so
+    // dispatch to them before anything else starts.
     if let Some(code) = reexecuted() {
         return code;
     }
@@ -66,13 +67,13 @@ fn main() -> ExitCode {
         return match File::check(&args.config) {
             Ok(_) if !args.config.exists() => {
                 println!(
-                    "{} is not there: all settings have their defaults",
+                    "{} does not exist; using the default settings",
                     args.config.display()
                 );
                 ExitCode::SUCCESS
             }
             Ok(_) => {
-                println!("{} is good", args.config.display());
+                println!("{} is valid", args.config.display());
                 ExitCode::SUCCESS
             }
             Err(error) => {
@@ -92,15 +93,16 @@ fn main() -> ExitCode {
     match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("swarmd ends: {error:#}");
+            tracing::error!("swarmd is exiting: {error:#}");
             let _ = writeln!(std::io::stderr(), "swarmd: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// A static program cannot load the modules that `/etc/nsswitch.conf` may name. Files and DNS are built into glibc.
-fn look_up_without_modules() {
+/// Restricts NSS to glibc's built-in sources, files and DNS. A static binary cannot load the
+/// modules that `/etc/nsswitch.conf` may name.
+fn configure_static_nss() {
     unsafe extern "C" {
         fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
     }
@@ -109,14 +111,15 @@ fn look_up_without_modules() {
         (c"group", c"files"),
         (c"passwd", c"files"),
     ] {
-        // SAFETY: both texts end with a zero and live for ever; no other thread runs yet.
+        // SAFETY: both strings are NUL-terminated and static; no other thread runs yet.
         unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
     }
 }
 
 /// Makes the allocator return large buffers to the kernel when they are freed.
 ///
-/// By default glibc raises its threshold to the largest buffer freed so far, and each thread's arena then retains such buffers.
+/// By default glibc raises its threshold to the largest buffer freed so far, and each thread's
+/// arena then retains such buffers.
 #[cfg(target_env = "gnu")]
 fn release_large_buffers() {
     const LARGE: c_int = 1 << 20;
@@ -129,7 +132,7 @@ fn release_large_buffers() {
 
 fn start_log(args: &Args) {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(LOGGED));
+        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(DEFAULT_LOG_FILTER));
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         // A failed write would be reported with `eprintln!`, which panics when stderr is full or closed.
@@ -143,13 +146,14 @@ fn start_log(args: &Args) {
 }
 
 fn run(args: Args) -> Result<()> {
-    // Before the settings are read: they may have keys that only the recorded build knows.
-    let process = Handover::take(Builds::new(&args.data_dir, own_binary()))?;
+    // Do this before reading the configuration, which may have keys that only the active build
+    // knows.
+    let process = Handover::take(Builds::new(&args.data_dir, current_binary()))?;
     let file = File::load(&args.config)?;
     if !nix::unistd::geteuid().is_root() {
-        anyhow::bail!("namespaces, mounts and links need root: run swarmd as root");
+        anyhow::bail!("swarmd must run as root to create namespaces, mounts and links");
     }
-    // Images and containers get the modes that they ask for, whatever this was started with.
+    // File modes in images and containers must not depend on the inherited umask.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     rustls::crypto::ring::default_provider()
         .install_default()
@@ -159,9 +163,9 @@ fn run(args: Args) -> Result<()> {
         .build()
         .context("starting the async runtime")?
         .block_on(async {
-            match process.part.clone() {
-                Part::Watch(trial) => process.watch(trial).await,
-                Part::Node | Part::OnTrial(_) => serve(args, file, process).await,
+            match process.role.clone() {
+                ProcessRole::Supervisor(trial) => process.supervise(trial).await,
+                ProcessRole::Node | ProcessRole::Candidate(_) => serve(args, file, process).await,
             }
         })
 }
@@ -169,17 +173,17 @@ fn run(args: Args) -> Result<()> {
 async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     tokio::spawn(reap_inherited());
     for dir in [&args.data_dir, &args.run_dir] {
-        // Nothing in them is for the host's other users. One that is there keeps its permissions: it may hold more.
+        // Keep other users out. An existing directory keeps its mode, as it may hold other files.
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.with_context(|| format!("making {}", dir.display()))?;
+        made.with_context(|| format!("creating {}", dir.display()))?;
     }
     if args.down {
         let runtime = OciRuntime::new(runtime_config(&args, &file))?;
-        let config = DataplaneConfig::new(args.run_dir, own_binary());
+        let config = DataplaneConfig::new(args.run_dir, current_binary());
         return take_down(&runtime, &KernelDataplane::new(config)?, &args.data_dir).await;
     }
     let hostname = nix::unistd::gethostname()
-        .context("reading the host's name")?
+        .context("reading the hostname")?
         .to_string_lossy()
         .into_owned();
     let listener = LocalListener::bind(&args.run_dir.join("swarm.sock")).await?;
@@ -187,10 +191,10 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     let cluster_listener = docker::listen(&args.run_dir.join(docker::CLUSTER_SOCKET)).await?;
     let remote_docker = listen("docker-listen", file.docker_listen).await?;
     let remote_cluster = listen("cluster-listen", file.cluster_listen).await?;
-    let scrapes = listen("metrics-listen", file.metrics_listen).await?;
-    let remote = match remote_docker.is_some() || remote_cluster.is_some() {
-        true => Remote::new(file.docker_names.clone()),
-        false => Remote::default(),
+    let metrics_listener = listen("metrics-listen", file.metrics_listen).await?;
+    let docker_tls = match remote_docker.is_some() || remote_cluster.is_some() {
+        true => DockerTls::new(file.docker_names.clone()),
+        false => DockerTls::default(),
     };
     let slot = ManagerSlot::default();
     let (fatal, mut fatal_reason) = mpsc::channel(1);
@@ -198,10 +202,11 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     runtime.send_logs();
     let dataplane = Arc::new(KernelDataplane::new(DataplaneConfig::new(
         args.run_dir.clone(),
-        own_binary(),
+        current_binary(),
     ))?);
     let attachments = Attachments::default();
-    // Before the node knows whether it is in a swarm: persons' own containers do not depend on it.
+    // Standalone containers do not depend on swarm membership, so open them before the node
+    // resumes.
     let containers = Containers::open(ContainersConfig {
         data_dir: args.data_dir.clone(),
         runtime: runtime.clone(),
@@ -212,7 +217,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         threads: Threads::Own,
     })
     .await
-    .context("going on with the containers of this node")?;
+    .context("restoring the containers of this node")?;
     let about = docker::about(&args.data_dir);
     let (relay, managers) = Relay::new();
     let data_dir = args.data_dir.clone();
@@ -221,7 +226,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         data_dir: args.data_dir,
         engine_labels: file.engine_labels.into_iter().collect(),
         generic_resources: generic_resources(&file.generic_resources),
-        host: Arc::new(ThisHost {
+        host: Arc::new(SystemHost {
             feature_level: process.feature_level(),
         }),
         net: Tcp::shared(),
@@ -235,7 +240,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         dataplane,
         attachments,
         relay,
-        remote: remote.clone(),
+        docker_tls: docker_tls.clone(),
     };
     let node = Node::new(environment, slot.clone(), fatal);
     if let Some(key) = process
@@ -244,20 +249,20 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         .and_then(|key| UnlockKey::parse(&key))
         && let Err(error) = node.keys().unlock(key)
     {
-        tracing::warn!(%error, "the unlock key of the build before is of no use");
+        tracing::warn!(%error, "cannot unlock with the key passed by the previous build");
     }
     containers.show_tasks({
         let node = Arc::downgrade(&node);
         move || {
             let node = node.upgrade();
-            let tasks = node.and_then(|node| node.look(|member| member.agent.tasks()));
+            let tasks = node.and_then(|node| node.with_membership(|member| member.agent.tasks()));
             tasks.unwrap_or_default()
         }
     });
 
     let stop = CancellationToken::new();
-    let held = node.hold().await;
-    let (nodes, own) = docker::Reach::new(&node, slot.clone());
+    let guard = node.lock().await;
+    let (nodes, own) = docker::NodeConnector::new(&node, slot.clone());
     let (restart, mut restarts) = mpsc::channel(1);
     let upgrade = Upgrade::server(
         Arc::clone(&node),
@@ -269,7 +274,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     let services =
         local_services(&node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
     let dashboard = Dashboard::new(Parts {
-        place: Arc::new(Here::new(&node, slot, nodes.clone())),
+        place: Arc::new(NodeQueryContext::new(&node, slot, nodes.clone())),
         services: on_behalf_of(
             Arc::new(Person::admin("the web page")),
             docker::services(services.clone()),
@@ -278,7 +283,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         data_dir: data_dir.clone(),
         certificate: file.dashboard_certificate.zip(file.dashboard_key),
     });
-    node.show_dashboard(&dashboard);
+    node.set_dashboard(&dashboard);
     dashboard.resume().await;
     let docker_api = Api::new(
         docker::services(services.clone()),
@@ -287,40 +292,41 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     );
     let docker_api = Arc::new(docker_api.with_nodes(nodes));
     let clients = docker::incoming(docker_listener, managers, own);
-    let clients = select(clients, remote.clone().incoming(remote_docker));
+    let clients = select(clients, docker_tls.clone().incoming(remote_docker));
     let docker_server = tokio::spawn(serve_docker(clients, Arc::clone(&docker_api)));
     let clients = docker::local(cluster_listener);
-    let clients = select(clients, remote.clone().incoming(remote_cluster));
+    let clients = select(clients, docker_tls.clone().incoming(remote_cluster));
     let cluster_server = tokio::spawn(serve_cluster(clients, docker_api));
-    let figures = Figures::new(Arc::clone(&node), containers.clone());
-    let figures = tokio::spawn(figures.serve(scrapes));
+    let metrics = MetricsServer::new(Arc::clone(&node), containers.clone());
+    let metrics = tokio::spawn(metrics.serve(metrics_listener));
     let usage = tokio::spawn(usage::report(Arc::clone(&node), containers.clone()));
     let server = tokio::spawn({
         let stop = stop.clone();
         async move {
             grpc_server()
-                .max_frame_size(LOCAL_FRAME)
-                // The socket says when a client has gone. One that is stopped, or writes to a pager, is silent for long.
+                .max_frame_size(LOCAL_FRAME_MAX)
+                // A unix socket detects disconnects by itself. Pings would time out on a client
+                // that is suspended or blocked on a pager.
                 .http2_keepalive_interval(None)
                 .layer(AuthorizeLayer::new())
                 .serve_with_incoming_shutdown(services, listener.incoming(), stop.cancelled())
                 .await
         }
     });
-    if let Err(error) = tell_ready() {
-        tracing::warn!(%error, "systemd is not told that swarmd is ready");
+    if let Err(error) = notify_ready() {
+        tracing::warn!(%error, "cannot notify systemd that swarmd is ready");
     }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // Listening begins before the addresses are looked at.
+    // Subscribe before `resume` reads the addresses, so that no change is missed.
     let mut changes = HostChanges::watch().context("watching the addresses of this machine")?;
-    node.resume(held).await?;
+    node.resume(guard).await?;
     let following = async {
         while changes.next().await.is_ok() {
-            remote.look_at_addresses();
+            docker_tls.addresses_changed();
             node.follow_addresses().await?;
         }
-        tracing::warn!("the kernel no longer tells of changed addresses");
+        tracing::warn!("the netlink watch has ended; address changes will not be detected");
         std::future::pending().await
     };
 
@@ -331,32 +337,32 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         Some(trial) = restarts.recv() => Ok(trial),
         Some(reason) = fatal_reason.recv() => Err(anyhow::anyhow!("{reason}")),
     };
-    tracing::info!("stopping; containers go on");
+    tracing::info!("shutting down; containers keep running");
     usage.abort();
     let stopping = async {
         tokio::join!(node.stop(), containers.close());
         stop.cancel();
         docker_server.abort();
-        figures.abort();
+        metrics.abort();
         cluster_server.abort();
-        // Streams of clients that stay connected end with the process.
+        // Do not wait for open client streams; they close when the process exits.
         drop(server);
     };
     tokio::select! {
         () = stopping => {}
-        () = tokio::time::sleep(STOP_MAX) => tracing::warn!("not everything stopped within {STOP_MAX:?}"),
+        () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => tracing::warn!("graceful shutdown timed out after {SHUTDOWN_TIMEOUT:?}"),
         _ = terminate.recv() => {
-            tracing::warn!("told to stop while stopping: ending at once");
+            tracing::warn!("received SIGTERM during shutdown; exiting immediately");
             return ended.map(drop);
         }
     }
     let Some(trial) = ended? else { return Ok(()) };
-    process.part = Part::Watch(trial);
+    process.role = ProcessRole::Supervisor(trial);
     process.unlock_key = node.keys().unlock_key().as_ref().map(UnlockKey::text);
     Err(process.exec())
 }
 
-/// For clients of Docker's API on TCP, if the setting is there.
+/// Binds a TCP listener if `addr` is configured. `setting` names it in errors.
 async fn listen(setting: &str, addr: Option<std::net::SocketAddr>) -> Result<Option<TcpListener>> {
     let Some(addr) = addr else { return Ok(None) };
     let listener = TcpListener::bind(addr).await;
@@ -375,7 +381,7 @@ fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
     if let Some(dirs) = &file.cdi_spec_dirs {
         config.device_descriptions.clone_from(dirs);
     }
-    config.shim_exe = own_binary();
+    config.shim_exe = current_binary();
     if let Some(path) = file
         .oci_runtime
         .as_deref()
@@ -397,8 +403,8 @@ fn runtime_config(args: &Args, file: &File) -> RuntimeConfig {
     config
 }
 
-/// Tells whoever started this process, if it asks to be told (systemd's `Type=notify`), that the socket answers.
-fn tell_ready() -> std::io::Result<()> {
+/// Notifies systemd (`Type=notify`) that the sockets accept requests, if `NOTIFY_SOCKET` is set.
+fn notify_ready() -> std::io::Result<()> {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return Ok(());
     };
@@ -410,12 +416,12 @@ fn tell_ready() -> std::io::Result<()> {
     Ok(())
 }
 
-/// This program, as long as it runs: also after the file was replaced by an upgrade.
-fn own_binary() -> PathBuf {
+/// Returns the path of the running executable, or `/proc/self/exe` if it cannot be resolved.
+fn current_binary() -> PathBuf {
     std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/proc/self/exe"))
 }
 
-/// Does what a re-executed binary is for: `shim`, `exec-shim`, `names`.
+/// Runs the helper mode (`shim`, `exec-shim` or `names`) that this process was started for, if any.
 fn reexecuted() -> Option<ExitCode> {
     swarm_agent::runtime::reexec().or_else(swarm_agent::network::reexec)
 }

@@ -1,4 +1,4 @@
-//! The manager part of a node: raft member, leader loops, and the API on its port.
+//! Starts and stops the manager on this node: Raft member, leader loops and gRPC server.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,47 +32,47 @@ use tonic_health::server::HealthReporter;
 
 use crate::environment::Tune;
 use crate::raft_dir::{RaftDir, Reason};
-use crate::survivor::{self, HandedOver};
-use crate::switch::ManagerSlot;
-use crate::timing::{DRAIN_MAX, LEAVE_GROUP_MAX};
+use crate::quorum_recovery::{self, InventoryStore};
+use crate::router::ManagerSlot;
+use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
 use crate::{autolock, backups};
 
-/// Urgent connections that wait to be served.
+/// Accept backlog for priority connections (Raft and liveness traffic).
 const URGENT_CONNECTIONS: usize = 64;
 
-/// What a manager is started with.
+/// The dependencies and configuration needed to start a manager.
 #[derive(Clone)]
 pub struct ManagerContext {
     /// This node's identity.
     pub identity: Arc<Identity>,
-    /// What log and snapshots are encrypted with.
+    /// Encryption key for the Raft log and snapshots.
     pub(crate) data_key: Arc<Mutex<DataKey>>,
-    /// Where both are kept.
+    /// Storage for the identity and the data key.
     pub key_store: KeyStore,
-    /// host:port of the managers that this node was last told to join.
+    /// Manager addresses (host:port) from the last `swarm join`.
     pub remotes: Vec<String>,
-    /// Where they are.
+    /// Directory of the Raft log and snapshots.
     pub(crate) raft_dir: RaftDir,
-    /// What that is on.
+    /// The disk that holds `raft_dir`.
     pub disk: Arc<dyn Disk>,
-    /// Where consensus runs and the disk is waited for.
+    /// Threads for Raft and for blocking disk I/O.
     pub threads: Threads,
-    /// What its raft member has other than its defaults.
+    /// Overrides for the default Raft configuration.
     pub tune: Tune,
-    /// host:port at which the others reach this manager.
+    /// Address at which other nodes reach this manager.
     pub advertise_addr: SocketAddr,
-    /// What its API is bound to.
+    /// Address that the API binds to.
     pub listen_addr: SocketAddr,
-    /// Most bytes of its journal; 0 = none.
+    /// Size limit of the journal in bytes; 0 disables the journal.
     pub journal_max: u64,
-    /// What the local socket serves of it.
+    /// Exposes the manager's services on the local socket.
     pub slot: ManagerSlot,
-    /// Why the process must end.
+    /// Reports a fatal error to `main`, which then exits.
     pub fatal: mpsc::Sender<String>,
 }
 
 impl ManagerContext {
-    /// What its raft member is started with.
+    /// Builds the configuration of the Raft member.
     #[must_use]
     pub fn raft_config(&self) -> RaftConfig {
         let mut config = RaftConfig::new(
@@ -87,9 +87,9 @@ impl ManagerContext {
         config
     }
 
-    /// What nodes have handed over to it.
-    pub(crate) fn handed_over(&self) -> HandedOver {
-        HandedOver::new(
+    /// Returns the store for inventories that nodes upload during `recover --from-agents`.
+    pub(crate) fn inventories(&self) -> InventoryStore {
+        InventoryStore::new(
             Arc::clone(&self.disk),
             self.raft_dir.path().join("holdings"),
             &self.data_key(),
@@ -100,7 +100,7 @@ impl ManagerContext {
         self.data_key.lock().clone()
     }
 
-    /// Gives up the log of a manager that was expelled or has a worker's certificate. The manager must not be running.
+    /// Retires the log of a manager that was expelled or demoted. The manager must not be running.
     pub(crate) async fn retire_log(&self) -> Result<()> {
         self.raft_dir.retire(self.retirement_reason().await).await
     }
@@ -109,7 +109,7 @@ impl ManagerContext {
     async fn retirement_reason(&self) -> Reason {
         let (as_of, approved) = (self.identity.peer().as_of, self.identity.trust().approved());
         let is_superseded = |epoch, index| approved > epoch || may_be_later_epoch(index, as_of);
-        // A cluster that was never recovered needs no look at the log.
+        // If the cluster was never recovered, there is no need to read the log.
         if !self.raft_dir.has_log() || !is_superseded(0, 0) {
             return Reason::Demoted;
         }
@@ -125,7 +125,8 @@ impl ManagerContext {
         }
     }
 
-    /// Makes sure that the node's key file opens no kept log, before it is unlocked or used for a new log.
+    /// Rotates the data key if it could decrypt a kept log. Call this before the key file is
+    /// unlocked or used for a new log.
     pub(crate) fn rotate_data_key(&self) -> Result<()> {
         if self.raft_dir.rotate_data_key()?
             && let Some(stored) = self.key_store.load()?
@@ -136,21 +137,21 @@ impl ManagerContext {
     }
 }
 
-/// How a manager begins.
-pub enum Beginning {
-    /// It makes the cluster, with this transaction.
+/// How a manager obtains its initial state.
+pub enum StartMode {
+    /// Creates a new cluster from this transaction.
     Bootstrap(Box<Transaction>),
-    /// It enters the group that these managers (host:port) belong to.
+    /// Joins the Raft group of these managers (host:port).
     Join(Vec<String>),
-    /// It goes on from its log.
+    /// Resumes from the existing log.
     Resume,
-    /// It is the only manager of this state, the first of an epoch.
+    /// Starts a new epoch from this state, as the only manager.
     Epoch(Box<State>),
 }
 
-impl Beginning {
-    /// From the log if there is one; otherwise (a crash cut the first start
-    /// short, or the node was just promoted) it joins.
+impl StartMode {
+    /// Resumes from the log if there is one. Otherwise joins: the node was just promoted, or a
+    /// crash interrupted its first start.
     pub(crate) fn resume(raft_dir: &RaftDir, remotes: Vec<String>) -> Self {
         if raft_dir.has_log() {
             Self::Resume
@@ -160,48 +161,48 @@ impl Beginning {
     }
 }
 
-/// A manager that runs.
+/// A running manager and its background tasks.
 pub struct RunningManager {
     raft: Arc<RaftNode>,
     manager: Manager,
     cancel: CancellationToken,
     server: JoinHandle<()>,
-    /// Of the other managers' urgent connections.
+    /// Serves the priority connections of other managers.
     urgent_server: JoinHandle<()>,
-    watching: JoinHandle<()>,
-    telling: JoinHandle<()>,
+    fatal_task: JoinHandle<()>,
+    health_task: JoinHandle<()>,
     identity: Arc<Identity>,
     journal: Option<Journal>,
-    recording: JoinHandle<()>,
-    /// Autolock, scheduled backups, and the look for a later epoch.
-    chores: JoinSet<()>,
+    journal_task: JoinHandle<()>,
+    /// Autolock, scheduled backups, and polling for a later epoch.
+    background: JoinSet<()>,
     backup_error: watch::Receiver<String>,
 }
 
 impl RunningManager {
-    /// Starts the raft member, then the API, then the loops.
+    /// Starts the Raft member, then the API, then the loops.
     ///
     /// # Errors
-    /// The port is taken, the log is damaged, no manager lets it join, or `stop` is cancelled before it has: nothing runs
-    /// then.
+    /// Fails if the port is in use, the log is damaged, the join is rejected, or `stop` is
+    /// cancelled before the join completes. Nothing is left running.
     pub async fn start(
         context: &ManagerContext,
-        beginning: Beginning,
+        start_mode: StartMode,
         stop: &CancellationToken,
     ) -> Result<Self> {
-        // Before anything is written: a port that is taken is the commonest mistake.
+        // Bind before writing anything: a port that is in use is the most common failure.
         let listener = Listener::bind(
             &context.listen_addr.to_string(),
             Arc::clone(&context.identity),
         )
         .await?;
         let config = context.raft_config();
-        let joining = matches!(beginning, Beginning::Join(_));
-        let member = match beginning {
-            Beginning::Bootstrap(transaction) => RaftNode::bootstrap(config, *transaction),
-            Beginning::Join(remotes) => RaftNode::join(config, remotes),
-            Beginning::Resume => RaftNode::start(config),
-            Beginning::Epoch(state) => {
+        let joining = matches!(start_mode, StartMode::Join(_));
+        let member = match start_mode {
+            StartMode::Bootstrap(transaction) => RaftNode::bootstrap(config, *transaction),
+            StartMode::Join(remotes) => RaftNode::join(config, remotes),
+            StartMode::Resume => RaftNode::start(config),
+            StartMode::Epoch(state) => {
                 swarm_raft::found(&config, &state).await?;
                 RaftNode::start(config)
             }
@@ -211,7 +212,7 @@ impl RunningManager {
             .context("starting the raft member")?;
         let replica = Arc::downgrade(&raft);
         context.identity.trust().set_replica(Some(Box::new(move || {
-            let known = replica.upgrade().map(|raft| survivor::known(&raft));
+            let known = replica.upgrade().map(|raft| quorum_recovery::known(&raft));
             known.unwrap_or_default()
         })));
         let manager = Manager::start(ManagerConfig::new(
@@ -224,7 +225,7 @@ impl RunningManager {
         let routes = manager
             .routes()
             .add_service(raft.service())
-            .add_service(survivor::service(&raft, context.handed_over()));
+            .add_service(quorum_recovery::service(&raft, context.inventories()));
         let routes = crate::with_reflection(routes, health.clone())?;
         let (urgent, urgent_connections) = mpsc::channel(URGENT_CONNECTIONS);
         let serve = |routes, incoming| {
@@ -235,22 +236,22 @@ impl RunningManager {
             routes.clone(),
             listener.incoming_with_urgent(urgent).boxed(),
         ));
-        // Heartbeats and entries are taken in where they are worked on, and wait for no session; nor do the
-        // reports of live nodes, since a manager that is busy is no reason to take nodes for dead.
+        // Serve Raft messages on Raft's own runtime, so they never queue behind agent sessions.
+        // Liveness reports go there too: a busy manager must not cause nodes to be marked down.
         let urgent_server = raft.runtime().spawn(serve(
             Routes::new(raft.service()).add_service(manager.liveness_service()),
             ReceiverStream::new(urgent_connections)
                 .map(Connection::move_here)
                 .boxed(),
         ));
-        let watching = tokio::spawn(watch_fatal(
+        let fatal_task = tokio::spawn(watch_fatal(
             raft.fatal(),
             context.fatal.clone(),
             cancel.clone(),
         ));
-        let telling = tokio::spawn(tell_standing(manager.hearing(), health, cancel.clone()));
+        let health_task = tokio::spawn(report_health(manager.hearing(), health, cancel.clone()));
         let journal = open_journal(context).await;
-        let recording = {
+        let journal_task = {
             let (journal, store, cancel) =
                 (journal.clone(), Arc::clone(raft.store()), cancel.clone());
             tokio::spawn(async move {
@@ -260,32 +261,32 @@ impl RunningManager {
             })
         };
         let (backup_errors, backup_error) = watch::channel(String::new());
-        let mut chores = JoinSet::new();
-        chores.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
-        chores.spawn(backups::keep(
+        let mut background = JoinSet::new();
+        background.spawn(autolock::follow(raft.clone(), context.key_store.clone()));
+        background.spawn(backups::run_schedule(
             raft.clone(),
             context.identity.node_id(),
             backup_errors,
         ));
-        chores.spawn(survivor::follow_epoch(
+        background.spawn(quorum_recovery::follow_epoch(
             Arc::clone(&raft),
             Arc::clone(&context.identity),
             context.key_store.clone(),
             context.remotes.clone(),
         ));
         let running = Self {
-            chores,
+            background,
             backup_error,
             raft,
             manager,
             cancel,
             server,
             urgent_server,
-            watching,
-            telling,
+            fatal_task,
+            health_task,
             identity: Arc::clone(&context.identity),
             journal,
-            recording,
+            journal_task,
         };
         if joining && let Err(error) = unless_stopped(stop, running.raft.joined()).await {
             running.stop(context).await;
@@ -295,55 +296,56 @@ impl RunningManager {
         Ok(running)
     }
 
-    /// Its member of the raft group.
+    /// Returns the Raft member.
     #[must_use]
     pub fn raft(&self) -> &Arc<RaftNode> {
         &self.raft
     }
 
-    /// Its node.
+    /// Returns this node's ID.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.identity.node_id()
     }
 
-    /// What has happened, as far as this manager knows.
+    /// Returns the journal of cluster changes, if this manager has one.
     #[must_use]
     pub fn journal(&self) -> Option<&Journal> {
         self.journal.as_ref()
     }
 
-    /// Its CA.
+    /// Returns the certificate authority.
     #[must_use]
     pub fn ca(&self) -> &ca::CaService {
         self.manager.ca()
     }
 
-    /// Why its last scheduled backup was not written; empty if it was.
+    /// Returns the error of the last scheduled backup, or an empty string if it succeeded.
     #[must_use]
     pub fn backup_error(&self) -> String {
         self.backup_error.borrow().clone()
     }
 
-    /// Connections to the API of nodes.
+    /// Returns the relay that connects to the Docker API of other nodes.
     #[must_use]
     pub fn relay(&self) -> &Relay {
         self.manager.relay()
     }
 
-    /// Why the group has taken this manager out for good, once it has: it can only join again.
+    /// Watches for permanent removal from the Raft group; the value is the reason. An expelled
+    /// manager can return only by joining again.
     #[must_use]
     pub fn expelled(&self) -> watch::Receiver<Option<String>> {
         self.raft.expelled()
     }
 
-    /// What the oldest manager can apply.
+    /// Returns the cluster's feature level, which is that of its oldest manager.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.raft.store().state().feature_level()
     }
 
-    /// How many managers vote.
+    /// Returns the number of Raft voters.
     #[must_use]
     pub fn voters(&self) -> usize {
         self.raft
@@ -353,7 +355,7 @@ impl RunningManager {
             .count()
     }
 
-    /// Nodes, and managers among them.
+    /// Returns the number of nodes, and how many of them are managers.
     #[must_use]
     pub fn counts(&self) -> (u32, u32) {
         let state = self.raft.store().state();
@@ -369,45 +371,46 @@ impl RunningManager {
         )
     }
 
-    /// Takes this manager out of the group, as far as the others can be reached.
+    /// Removes this manager from the Raft group. Only logs a warning if that fails or times out.
     pub async fn leave(&self) {
         if self.voters() <= 1 {
             return;
         }
-        match tokio::time::timeout(LEAVE_GROUP_MAX, self.raft.leave()).await {
+        match tokio::time::timeout(LEAVE_GROUP_TIMEOUT, self.raft.leave()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "this manager is not taken out of the raft group; demote it there");
+                tracing::warn!(%error, "cannot leave the Raft group; demote this node from another manager");
             }
             Err(_) => tracing::warn!(
-                "this manager is not taken out of the raft group within {LEAVE_GROUP_MAX:?}; demote it there"
+                "leaving the Raft group timed out after {LEAVE_GROUP_TIMEOUT:?}; demote this node \
+                 from another manager"
             ),
         }
     }
 
-    /// Hands leadership over and stops.
+    /// Transfers leadership and stops the manager.
     pub async fn stop(mut self, context: &ManagerContext) {
-        self.chores.shutdown().await;
-        context.slot.close(crate::switch::PREPARING);
+        self.background.shutdown().await;
+        context.slot.close(crate::router::PREPARING);
         self.manager.stop().await;
         self.raft.shutdown().await;
         self.identity.trust().set_replica(None);
         self.cancel.cancel();
-        let drained = Instant::now() + DRAIN_MAX;
+        let drained = Instant::now() + DRAIN_TIMEOUT;
         for mut server in [self.server, self.urgent_server] {
             if tokio::time::timeout_at(drained, &mut server).await.is_err() {
-                // Streams that are open as long as their client likes.
+                // Clients can keep streams open indefinitely.
                 server.abort();
                 let _ = server.await;
             }
         }
-        let _ = self.watching.await;
-        let _ = self.telling.await;
-        let _ = self.recording.await;
+        let _ = self.fatal_task.await;
+        let _ = self.health_task.await;
+        let _ = self.journal_task.await;
     }
 }
 
-/// Nothing depends on it: without one the manager only remembers nothing.
+/// Opens the journal. A failure is only logged, because the manager works without a journal.
 async fn open_journal(context: &ManagerContext) -> Option<Journal> {
     if context.journal_max == 0 {
         return None;
@@ -416,7 +419,7 @@ async fn open_journal(context: &ManagerContext) -> Option<Journal> {
     let (disk, key) = (Arc::clone(&context.disk), &context.data_key());
     let opened = Journal::open(disk, context.threads, dir, key, context.journal_max).await;
     opened
-        .inspect_err(|error| tracing::warn!(%error, "what happens is not remembered: no journal"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot open the journal; cluster history will not be recorded"))
         .ok()
 }
 
@@ -430,8 +433,8 @@ async fn unless_stopped<T>(
     }
 }
 
-/// Keeps the health of the dispatcher: it serves agents while a leader hears of them by it.
-async fn tell_standing(
+/// Reports the dispatcher as healthy while this manager can forward agent heartbeats to a leader.
+async fn report_health(
     mut hearing: watch::Receiver<Hearing>,
     health: HealthReporter,
     cancel: CancellationToken,
@@ -460,11 +463,11 @@ async fn serve(
         .serve_with_incoming_shutdown(routes, incoming, cancel.cancelled())
         .await;
     if let Err(error) = served {
-        tracing::error!(%error, "the API has ended");
+        tracing::error!(%error, "the manager's API server failed");
     }
 }
 
-/// Tells `main` when the log or the disk fails: nothing may be acknowledged any more.
+/// Reports a fatal log or disk failure to `main`. No write may be acknowledged after one.
 async fn watch_fatal(
     mut failed: watch::Receiver<Option<swarm_raft::RaftFatal>>,
     fatal: mpsc::Sender<String>,

@@ -1,10 +1,14 @@
-//! What runs while this node is part of a swarm: the agent, the renewal of its
-//! certificate, and the manager while its certificate says so.
+//! The components that run while this node is in a swarm: the agent, certificate renewal, and the
+//! manager if the certificate has the manager role.
 //!
-//! Starts six loops: the roots of the certificate are told to the managers;
-//! what the session says is told to whoever renews; the
-//! certificate is renewed; what Docker's API on TCP needs is kept; the manager follows the
-//! certificate's role; a failure of the agent's store ends the process.
+//! Starts six loops, which:
+//!
+//! - report the certificate's root digests to the managers;
+//! - pass the role and the manager addresses from the session to certificate renewal;
+//! - renew the node certificate;
+//! - maintain the certificate and client list of the Docker API over TLS;
+//! - start or stop the manager to match the certificate's role;
+//! - end the process if the agent's store fails.
 
 use std::sync::Arc;
 
@@ -25,54 +29,54 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::environment::Host;
-use crate::manager::{Beginning, ManagerContext, RunningManager};
-use crate::remote::Remote;
+use crate::host::Host;
+use crate::manager::{StartMode, ManagerContext, RunningManager};
+use crate::docker_tls::DockerTls;
 use crate::settings::{Location, Settings};
-use crate::switch::{PREPARING, WORKER};
-use crate::timing::{LEAVE_MAX, START_RETRY, START_RETRY_MAX};
+use crate::router::{PREPARING, WORKER};
+use crate::timing::{LEAVE_TIMEOUT, START_RETRY, START_RETRY_MAX};
 
-/// What a member is started with.
+/// The dependencies and configuration needed to start a [`Membership`].
 pub struct MemberConfig {
-    /// For the manager.
+    /// Context for the manager, if this node is or becomes one.
     pub context: ManagerContext,
-    /// What was decided when it became a member.
-    pub known: Settings,
-    /// Where the node is now.
-    pub place: Location,
-    /// Where the agent keeps what survives it.
+    /// The settings stored in `node.json`.
+    pub stored: Settings,
+    /// The settings resolved against the host's current addresses.
+    pub location: Location,
+    /// Directory for the agent's persistent state.
     pub data_dir: std::path::PathBuf,
-    /// Its name.
+    /// The node's hostname.
     pub hostname: String,
-    /// Labels of whoever runs it.
+    /// Labels set by the operator.
     pub engine_labels: Vec<(String, String)>,
-    /// What the node has for one task at a time.
+    /// Resources that tasks reserve exclusively.
     pub generic_resources: Vec<GenericResource>,
-    /// The machine.
+    /// Source of the host's addresses and node description.
     pub host: Arc<dyn Host>,
-    /// Containers.
+    /// The container runtime.
     pub runtime: Arc<dyn Runtime>,
     /// Named volumes.
     pub volumes: Arc<dyn TaskVolumes>,
-    /// Networks.
+    /// The network data plane.
     pub dataplane: Arc<dyn Dataplane>,
-    /// Persons' own containers on the cluster's networks.
+    /// Attachments of standalone containers to cluster networks.
     pub attachments: Attachments,
-    /// Docker's API on TCP.
-    pub remote: Remote,
-    /// Where connections to this node's API go that managers ask for.
+    /// The Docker API over TLS.
+    pub docker_tls: DockerTls,
+    /// Receives the tunnels that managers open to this node's Docker API.
     pub relay: Relay,
 }
 
-/// A node in a swarm.
+/// The running components of a node that is in a swarm.
 pub struct Membership {
-    /// Who it is.
+    /// The node's certificate and key.
     pub identity: Arc<Identity>,
-    /// What was decided when it became a member.
-    pub known: Settings,
-    /// Where it is now.
-    pub place: Location,
-    /// Its agent.
+    /// The settings stored in `node.json`.
+    pub stored: Settings,
+    /// The settings resolved against the host's addresses when the components started.
+    pub location: Location,
+    /// The node's agent.
     pub agent: Agent,
     managers: watch::Receiver<Vec<String>>,
     description: HostDescription,
@@ -83,25 +87,25 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Starts the manager (if it has a `beginning`) and the agent.
+    /// Starts the agent and, if `start_mode` is given, the manager.
     ///
     /// # Errors
-    /// One of them cannot be started: nothing runs then.
-    pub async fn start(config: MemberConfig, beginning: Option<Beginning>) -> Result<Self> {
+    /// Fails if either cannot start. Nothing is left running.
+    pub async fn start(config: MemberConfig, start_mode: Option<StartMode>) -> Result<Self> {
         let context = config.context;
         let identity = Arc::clone(&context.identity);
         context.slot.close(WORKER);
         let mut manager = None;
-        if let Some(beginning) = beginning {
+        if let Some(start_mode) = start_mode {
             context.slot.close(PREPARING);
             manager =
-                Some(RunningManager::start(&context, beginning, &CancellationToken::new()).await?);
+                Some(RunningManager::start(&context, start_mode, &CancellationToken::new()).await?);
         }
-        let settings = &config.place.settings;
+        let settings = &config.location.settings;
         let mut remotes = settings.remotes.clone();
         if manager.is_some() {
-            // Its own manager first: it needs no network.
-            remotes.insert(0, config.place.own_manager.to_string());
+            // Prefer the local manager, which is reachable without the network.
+            remotes.insert(0, config.location.local_manager.to_string());
         }
         let (host, hostname) = (Arc::clone(&config.host), config.hostname.clone());
         let cancel = CancellationToken::new();
@@ -117,7 +121,7 @@ impl Membership {
                     engine_labels: config.engine_labels,
                     generic_resources: config.generic_resources,
                     feature_level: None,
-                    trouble: config.place.trouble.clone().unwrap_or_default(),
+                    trouble: config.location.address_error.clone().unwrap_or_default(),
                 },
                 host: config.host,
                 disk: Arc::clone(&context.disk),
@@ -153,7 +157,7 @@ impl Membership {
             ..Granted::default()
         });
         let (managers_sender, managers) = watch::channel(remotes);
-        loops.spawn(tell_session(
+        loops.spawn(publish_session(
             agent.session(),
             role_sender,
             managers_sender,
@@ -166,7 +170,7 @@ impl Membership {
             role,
             cancel.clone(),
         ));
-        loops.spawn(config.remote.keep(
+        loops.spawn(config.docker_tls.maintain(
             Arc::clone(&identity),
             host,
             hostname,
@@ -183,8 +187,8 @@ impl Membership {
         ));
         Ok(Self {
             identity,
-            known: config.known,
-            place: config.place,
+            stored: config.stored,
+            location: config.location,
             agent,
             managers,
             description,
@@ -195,32 +199,33 @@ impl Membership {
         })
     }
 
-    /// host:port of the managers, as last heard.
+    /// Returns the last known manager addresses (host:port).
     #[must_use]
     pub fn managers(&self) -> Vec<String> {
         self.managers.borrow().clone()
     }
 
-    /// Asks the manager something, while there is one that is not just starting or stopping.
-    pub fn with_manager<T>(&self, look: impl FnOnce(&RunningManager) -> T) -> Option<T> {
-        self.manager.try_lock().ok()?.as_ref().map(look)
+    /// Calls `f` on the manager. Returns `None` if there is none, or it is starting or stopping.
+    pub fn with_manager<T>(&self, f: impl FnOnce(&RunningManager) -> T) -> Option<T> {
+        self.manager.try_lock().ok()?.as_ref().map(f)
     }
 
-    /// The same, once nobody starts or stops it.
-    pub async fn ask_manager<T>(&self, look: impl FnOnce(&RunningManager) -> T) -> Option<T> {
-        self.manager.lock().await.as_ref().map(look)
+    /// Like [`Self::with_manager`], but waits while the manager is starting or stopping.
+    pub async fn query_manager<T>(&self, f: impl FnOnce(&RunningManager) -> T) -> Option<T> {
+        self.manager.lock().await.as_ref().map(f)
     }
 
-    /// Ends the tasks, tells the managers, and takes this manager out of the raft group, as far as the others let it.
+    /// Stops the tasks, notifies the managers and leaves the Raft group. Failures are only logged.
     pub async fn leave(&mut self) {
-        match tokio::time::timeout(LEAVE_MAX, self.agent.leave()).await {
+        match tokio::time::timeout(LEAVE_TIMEOUT, self.agent.leave()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "leaving"),
+            Ok(Err(error)) => tracing::warn!(%error, "the agent could not leave cleanly"),
             Err(_) => tracing::warn!(
-                "not every task has ended within {LEAVE_MAX:?}; what is left is removed at the next start"
+                "some tasks did not stop within {LEAVE_TIMEOUT:?}; they will be removed at the \
+                 next start"
             ),
         }
-        // One that is only starting is no member of the group yet, or is given up by the others.
+        // Skip a manager that is still starting: it is not a member yet, or the others drop it.
         if let Ok(manager) = self.manager.try_lock()
             && let Some(manager) = &*manager
         {
@@ -228,11 +233,11 @@ impl Membership {
         }
     }
 
-    /// Stops everything; containers and their networks go on.
+    /// Stops all components. Containers and their networks keep running.
     pub async fn stop(mut self) {
         self.cancel.cancel();
         while self.loops.join_next().await.is_some() {}
-        // The manager first: it hands its leadership over.
+        // Stop the manager first, so that it can transfer leadership.
         if let Some(manager) = self.manager.lock().await.take() {
             manager.stop(&self.context).await;
         }
@@ -264,12 +269,12 @@ async fn start_agent(
 ) -> Result<(Agent, HostDescription)> {
     let dataplane = Arc::clone(&parts.dataplane);
     let description = parts.host.describe(parts.description, dataplane).await?;
-    let (told, described) =
+    let (publisher, described) =
         watch::channel(with_roots(&description.watch().borrow(), &parts.identity));
-    loops.spawn(tell_roots(
+    loops.spawn(publish_description(
         description.watch(),
         Arc::clone(&parts.identity),
-        told,
+        publisher,
         cancel.clone(),
     ));
     let started = Agent::start(AgentConfig {
@@ -297,7 +302,7 @@ async fn start_agent(
     }
 }
 
-/// What the host says of itself, and whose certificate the node has.
+/// Adds the digests of the trusted root and the certificate's issuer to the host's description.
 fn with_roots(host: &NodeDescription, identity: &Identity) -> NodeDescription {
     let (issuer, trusted) = (identity.issuer_digest(), identity.root_digest());
     NodeDescription {
@@ -311,18 +316,19 @@ fn with_roots(host: &NodeDescription, identity: &Identity) -> NodeDescription {
     }
 }
 
-/// Keeps [`with_roots`] true: a rotation of the root goes by it.
-async fn tell_roots(
+/// Republishes the description when the host or the certificate changes. Root rotation tracks its
+/// progress by the digests in it.
+async fn publish_description(
     mut host: watch::Receiver<NodeDescription>,
     identity: Arc<Identity>,
-    told: watch::Sender<NodeDescription>,
+    publisher: watch::Sender<NodeDescription>,
     cancel: CancellationToken,
 ) {
     let mut renewed = identity.changed();
     loop {
         let now = with_roots(&host.borrow_and_update(), &identity);
-        if *told.borrow() != now {
-            told.send_replace(now);
+        if *publisher.borrow() != now {
+            publisher.send_replace(now);
         }
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -332,7 +338,8 @@ async fn tell_roots(
     }
 }
 
-/// Tells `main` when the agent's store fails: nothing is taken in any more, while tasks go on.
+/// Reports a failure of the agent's store to `main`. The agent then accepts no more assignments,
+/// but running tasks continue.
 async fn watch_store(
     mut broken: watch::Receiver<Option<LocalError>>,
     fatal: mpsc::Sender<String>,
@@ -348,8 +355,8 @@ async fn watch_store(
     }
 }
 
-/// Tells what the session says of this node's role and of the managers.
-async fn tell_session(
+/// Publishes this node's role and the manager addresses from each session update.
+async fn publish_session(
     mut session: watch::Receiver<SessionState>,
     role: watch::Sender<Granted>,
     managers: watch::Sender<Vec<String>>,
@@ -359,7 +366,7 @@ async fn tell_session(
         let state = session.borrow_and_update().clone();
         if let Some(info) = state.info {
             if let Some(node) = &info.node {
-                // What an earlier session has said may be older than the certificate.
+                // Roots reported by a closed session may be older than the certificate.
                 let trusted = RootDigest::of_pem(&info.root_ca_pem)
                     .ok()
                     .filter(|_| state.manager.is_some());
@@ -376,16 +383,16 @@ async fn tell_session(
             let addrs: Vec<String> = info.managers.into_iter().map(|peer| peer.addr).collect();
             if !addrs.is_empty() {
                 managers.send_if_modified(|known| {
-                    let news = *known != addrs;
+                    let changed = *known != addrs;
                     *known = addrs;
-                    news
+                    changed
                 });
             }
         }
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = session.changed() => if changed.is_err() {
-                // The agent has left; renewal goes on with what is known until the end.
+                // The agent has left. Renewal keeps the last values until it is cancelled.
                 cancel.cancelled().await;
                 return;
             }
@@ -393,8 +400,8 @@ async fn tell_session(
     }
 }
 
-/// Starts the manager when the certificate becomes a manager's, stops it when it becomes a worker's,
-/// and has it join anew when the raft group has taken it out without the certificate changing.
+/// Starts or stops the manager when the certificate's role changes. Rejoins if the Raft group
+/// expels the manager while the certificate stays the same.
 async fn follow_role(
     context: ManagerContext,
     manager: Arc<Mutex<Option<RunningManager>>>,
@@ -409,12 +416,12 @@ async fn follow_role(
         let failed = match_role(&context, &manager, remotes, &cancel).await.err();
         let mut expelled = manager.lock().await.as_ref().map(RunningManager::expelled);
         let expelled = async {
-            // An error means that the manager is gone; then something else has happened.
-            let told = match &mut expelled {
+            // An error means that the manager stopped without being expelled.
+            let is_expelled = match &mut expelled {
                 Some(expelled) => expelled.wait_for(Option::is_some).await.is_ok(),
                 None => false,
             };
-            if !told {
+            if !is_expelled {
                 std::future::pending::<()>().await;
             }
         };
@@ -423,7 +430,7 @@ async fn follow_role(
                 Some(error) => {
                     tracing::warn!(
                         error = format!("{error:#}"),
-                        "the manager is not started, will try again"
+                        "cannot start the manager; retrying"
                     );
                     tokio::time::sleep(retry).await;
                 }
@@ -454,7 +461,7 @@ async fn match_role(
     let expelled = |manager: &mut RunningManager| manager.expelled().borrow().is_some();
     if let Some(former) = manager.take_if(expelled) {
         former.stop(context).await;
-        // Of no use under a raft ID that the group has given up.
+        // The log is useless, because the group has retired its Raft ID.
         context.retire_log().await?;
     }
     match (context.identity.role(), manager.is_some()) {
@@ -462,20 +469,20 @@ async fn match_role(
             context.slot.close(PREPARING);
             context.raft_dir.keep_orphan().await?;
             context.rotate_data_key()?;
-            let beginning = Beginning::resume(&context.raft_dir, remotes);
-            *manager = Some(RunningManager::start(context, beginning, stop).await?);
-            tracing::info!("this node is a manager now");
+            let start_mode = StartMode::resume(&context.raft_dir, remotes);
+            *manager = Some(RunningManager::start(context, start_mode, stop).await?);
+            tracing::info!("this node is now a manager");
         }
         (NodeRole::Worker, running) => {
             if running && let Some(running) = manager.take() {
                 running.stop(context).await;
-                tracing::info!("this node is a worker now");
+                tracing::info!("this node is now a worker");
             }
             context.slot.close(WORKER);
-            // It was taken out of the group; as a manager again it will be a new member.
+            // The node has left the Raft group. If promoted again, it joins as a new member.
             context.retire_log().await?;
             context.rotate_data_key()?;
-            // Only managers are locked.
+            // Autolock applies only to managers.
             context.key_store.seal_with(None)?;
         }
         (NodeRole::Manager, true) => {}

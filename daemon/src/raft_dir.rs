@@ -1,7 +1,8 @@
 //! The manager's directory (Raft log, snapshots, journal), and the only code that removes it.
 //!
-//! [`RaftDir::retire`] takes the reason. The directory is deleted only if a quorum or local root has decided so.
-//! Otherwise it moves to `kept-logs/NAME/raft`, next to a copy of the key file, and stays until root deletes it.
+//! [`RaftDir::retire`] deletes the directory only if a quorum or the local root user decided so.
+//! Otherwise it moves the directory to `kept-logs/NAME/raft`, next to a copy of the key file, where
+//! it remains until the operator deletes it.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ const KEPT: &str = "kept-logs";
 /// Why a node stops using its Raft directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// Root ran `swarm leave`.
+    /// The operator ran `swarm leave`.
     Left,
     /// The `init`, `join` or `restore` that created it failed.
     FailedStart,
@@ -26,11 +27,11 @@ pub(crate) enum Reason {
     AbandonedRecovery,
     /// A quorum of the log's own epoch removed this member.
     Demoted,
-    /// The cluster went on in a later epoch, which may lack changes that this log has.
+    /// The cluster continued in a later epoch, which may lack changes that this log has.
     LaterEpoch,
-    /// Root goes back to a kept log.
+    /// The operator is restoring a kept log.
     Replaced,
-    /// Nothing shows that it is obsolete: a file of the membership is missing, or the log cannot be read.
+    /// A membership file is missing or the log is unreadable, so the log may still be needed.
     Unexplained,
 }
 
@@ -51,11 +52,11 @@ pub(crate) struct RaftDir {
     keys: KeyStore,
 }
 
-/// A log that was kept.
+/// A former Raft log, preserved under `kept-logs`.
 pub(crate) struct KeptLog {
     /// The former Raft directory.
     pub(crate) dir: PathBuf,
-    /// The key file of that time, locked if the node's was.
+    /// A copy of the key file from that time, locked if the original was.
     pub(crate) keys: KeyStore,
 }
 
@@ -72,12 +73,12 @@ impl RaftDir {
         self.data_dir.join(RAFT)
     }
 
-    /// Whether it holds a member's log.
+    /// Returns whether the directory holds a member's log.
     pub(crate) fn has_log(&self) -> bool {
         RaftNode::exists(&*self.disk, &self.path())
     }
 
-    /// Whether `dir` has anything of a log, even if the file that makes it a member's is missing.
+    /// Returns whether `dir` has any log data, even if the `member` file is missing.
     fn has_data(&self, dir: &Path) -> bool {
         RaftNode::exists(&*self.disk, dir) || self.disk.exists(&dir.join("log"))
     }
@@ -95,29 +96,29 @@ impl RaftDir {
         if !(reason.keeps_log() && self.has_data(&self.path())) {
             return remove_dir(&*self.disk, &self.path());
         }
-        let place = self.unused_place();
+        let dir = self.unused_dir();
         let keep = async {
-            self.disk.create_dir(&place)?;
-            // The key first: after a crash, the log is either in place or complete with its key.
-            self.keys.copy_to(&place)?;
-            self.move_dir(&self.path(), &place.join(RAFT)).await
+            self.disk.create_dir(&dir)?;
+            // Copy the key first, so that a crash never leaves a moved log without its key.
+            self.keys.copy_to(&dir)?;
+            self.move_dir(&self.path(), &dir.join(RAFT)).await
         };
         keep.await
-            .with_context(|| format!("moving the Raft log to {}", place.display()))?;
+            .with_context(|| format!("moving the Raft log to {}", dir.display()))?;
         tracing::warn!(
             ?reason,
-            path = %place.display(),
-            "the Raft log is kept until you delete it; `swarm recover --from-log` goes back to it"
+            path = %dir.display(),
+            "the Raft log is kept until you delete it; `swarm recover --from-log` restores it"
         );
         Ok(())
     }
 
-    /// Names of the kept logs, oldest first.
+    /// Returns the names of the kept logs, oldest first.
     pub(crate) fn kept_names(&self) -> Vec<String> {
-        let places = self.disk.list(&self.data_dir.join(KEPT));
-        let mut names: Vec<String> = (places.unwrap_or_default().iter())
-            .filter(|place| self.has_data(&place.join(RAFT)))
-            .filter_map(|place| Some(place.file_name()?.to_str()?.to_owned()))
+        let dirs = self.disk.list(&self.data_dir.join(KEPT));
+        let mut names: Vec<String> = (dirs.unwrap_or_default().iter())
+            .filter(|dir| self.has_data(&dir.join(RAFT)))
+            .filter_map(|dir| Some(dir.file_name()?.to_str()?.to_owned()))
             .collect();
         names.sort();
         names
@@ -131,14 +132,14 @@ impl RaftDir {
         }
         if !names.iter().any(|known| known == name) {
             bail!(
-                "no kept log is named {name:?}; there is {}",
+                "no kept log is named {name:?}; available: {}",
                 names.join(", ")
             );
         }
-        let place = self.data_dir.join(KEPT).join(name);
+        let dir = self.data_dir.join(KEPT).join(name);
         Ok(KeptLog {
-            dir: place.join(RAFT),
-            keys: KeyStore::new(place),
+            dir: dir.join(RAFT),
+            keys: KeyStore::new(dir),
         })
     }
 
@@ -148,27 +149,28 @@ impl RaftDir {
         self.remove_stray_keys()
     }
 
-    /// Deletes key copies without a log, which an interrupted move leaves. They would get around a later autolock.
+    /// Deletes key copies that an interrupted move left without a log. They would bypass autolock
+    /// if it were enabled later.
     pub(crate) fn remove_stray_keys(&self) -> Result<()> {
-        for place in self
+        for dir in self
             .disk
             .list(&self.data_dir.join(KEPT))
             .unwrap_or_default()
         {
-            let key_file = KeyStore::new(&place).path();
+            let key_file = KeyStore::new(&dir).path();
             if self
                 .disk
-                .list(&place)
+                .list(&dir)
                 .is_ok_and(|files| files == [key_file])
             {
-                remove_dir(&*self.disk, &place)?;
+                remove_dir(&*self.disk, &dir)?;
             }
         }
         Ok(())
     }
 
-    /// Gives the node a new data key if the present one may open a kept log, and returns whether it did. A worker's key
-    /// file is never locked.
+    /// Rotates the data key if the current one could decrypt a kept log, and returns whether it
+    /// did. This is needed because a worker's key file is never locked.
     pub(crate) fn rotate_data_key(&self) -> Result<bool, KeyStoreError> {
         if self.has_log() || self.kept_names().is_empty() {
             return Ok(false);
@@ -176,15 +178,15 @@ impl RaftDir {
         self.keys.rotate_data_key().map(|()| true)
     }
 
-    fn unused_place(&self) -> PathBuf {
+    fn unused_dir(&self) -> PathBuf {
         let time = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
-        let mut place = self.data_dir.join(KEPT).join(&time);
+        let mut dir = self.data_dir.join(KEPT).join(&time);
         let mut number = 1;
-        while self.disk.exists(&place) {
+        while self.disk.exists(&dir) {
             number += 1;
-            place.set_file_name(format!("{time}-{number}"));
+            dir.set_file_name(format!("{time}-{number}"));
         }
-        place
+        dir
     }
 
     async fn move_dir(&self, from: &Path, to: &Path) -> Result<()> {

@@ -1,4 +1,4 @@
-//! What the node remembers of its membership besides its identity: `node.json`.
+//! `node.json`: the addresses that a node stores for its membership, next to its identity.
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -6,62 +6,63 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::{self, LocalAddress, Origin, is_for_containers};
+use crate::address::{self, LocalAddress, Origin, is_container_bridge};
 
-/// The newest format this build writes, and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 const FORMAT: u32 = 1;
 
-/// Where this node is, and where its managers are.
+/// The stored addresses of this node and its managers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     format: u32,
-    /// host:port that others reach this node's API at, if it is a manager.
+    /// Address at which other nodes reach this node's API, if it is a manager.
     pub advertise_addr: SocketAddr,
-    /// What the API is bound to.
+    /// Address that the API binds to.
     pub listen_addr: SocketAddr,
-    /// Where VXLAN packets leave from and arrive.
+    /// Local address for VXLAN traffic.
     pub data_path_addr: IpAddr,
-    /// host:port of managers: where the node came from. The agent keeps a newer list.
+    /// Manager addresses (host:port) given at join time. The agent stores a more recent list.
     pub remotes: Vec<String>,
-    /// How the address that others reach was chosen; absent if it is not this machine's own.
+    /// How `advertise_addr` was selected; `None` if it is not a local address.
     #[serde(default)]
     pub advertise_from: Option<Origin>,
-    /// How the address for VXLAN packets was chosen.
+    /// How `data_path_addr` was selected.
     #[serde(default)]
     pub data_path_from: Option<Origin>,
-    /// The epoch of the manager that root last named with `swarm join` on this member; 0 if none.
+    /// Epoch of the manager that the operator last named in `swarm join` on this member; 0 if none.
     #[serde(default)]
     pub approved_epoch: u64,
 }
 
-/// Where the node is now.
+/// A node's settings, resolved against the host's current addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// The settings with the addresses that the machine has now.
+    /// The settings with changed addresses replaced.
     pub settings: Settings,
-    /// The interface with the address for VXLAN packets.
+    /// The interface that has the data path address.
     pub interface: Option<String>,
-    /// Where this node reaches its own manager.
-    pub own_manager: SocketAddr,
-    /// An address that is gone.
-    pub trouble: Option<String>,
-    /// The machine has addresses, but not the one that the node is known by.
-    pub has_another: bool,
+    /// Address at which the agent reaches the local manager.
+    pub local_manager: SocketAddr,
+    /// Describes a configured address that the host has lost, if any.
+    pub address_error: Option<String>,
+    /// Whether the host has usable addresses, but not the advertised one.
+    pub address_replaced: bool,
 }
 
 impl Location {
-    /// Whether a node that was started here has to start again there.
+    /// Returns whether a node started with `self` must restart its components to use `now`.
     #[must_use]
-    pub fn leads_to(&self, now: &Self) -> bool {
-        match now.trouble {
+    pub fn requires_restart(&self, now: &Self) -> bool {
+        match now.address_error {
             None => self != now,
-            // Its own agent reaches the manager another way. An address that is only away for a moment is waited for.
-            Some(_) => now.has_another && self.own_manager != now.own_manager,
+            // Restart if the agent needs another address for the local manager. If the host has no
+            // address at all, the loss may be brief, so wait.
+            Some(_) => now.address_replaced && self.local_manager != now.local_manager,
         }
     }
 }
 
-/// The file cannot be used.
+/// An error in accessing `node.json`.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
     /// Reading or writing failed.
@@ -69,21 +70,21 @@ pub enum SettingsError {
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is not what this build writes.
+    /// The file is malformed or has a newer format.
     #[error("{path} is damaged: {reason}")]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What does not fit.
+        /// The parse error.
         reason: String,
     },
 }
 
 impl Settings {
-    /// Settings in this build's format.
+    /// Creates settings in the current format.
     #[must_use]
     pub fn new(
         advertise_addr: SocketAddr,
@@ -103,15 +104,15 @@ impl Settings {
         }
     }
 
-    /// Where the node is on a machine with these addresses.
+    /// Resolves the settings against the host's current addresses.
     #[must_use]
-    pub fn place(&self, local: &[LocalAddress]) -> Location {
+    pub fn locate(&self, local: &[LocalAddress]) -> Location {
         let mut settings = self.clone();
-        let mut troubles = Vec::new();
+        let mut problems = Vec::new();
         let mut find = |known: IpAddr, origin: Option<&Origin>| match origin {
-            Some(origin) => address::again(known, origin, local).unwrap_or_else(|trouble| {
-                if !troubles.contains(&trouble) {
-                    troubles.push(trouble);
+            Some(origin) => address::rediscover(known, origin, local).unwrap_or_else(|problem| {
+                if !problems.contains(&problem) {
+                    problems.push(problem);
                 }
                 known
             }),
@@ -124,35 +125,35 @@ impl Settings {
             settings.listen_addr.set_ip(advertise);
         }
         let on = |addr: IpAddr| local.iter().find(|address| address.addr == addr);
-        let mut own_manager = settings.advertise_addr;
+        let mut local_manager = settings.advertise_addr;
         if on(advertise).is_none() {
-            own_manager = settings.listen_addr;
-            match own_manager.ip() {
+            local_manager = settings.listen_addr;
+            match local_manager.ip() {
                 IpAddr::V4(ip) if ip.is_unspecified() => {
-                    own_manager.set_ip(Ipv4Addr::LOCALHOST.into());
+                    local_manager.set_ip(Ipv4Addr::LOCALHOST.into());
                 }
                 IpAddr::V6(ip) if ip.is_unspecified() => {
-                    own_manager.set_ip(Ipv6Addr::LOCALHOST.into());
+                    local_manager.set_ip(Ipv6Addr::LOCALHOST.into());
                 }
                 _ => {}
             }
         }
         Location {
             interface: on(settings.data_path_addr).map(|address| address.interface.clone()),
-            own_manager,
-            has_another: on(advertise).is_none()
+            local_manager,
+            address_replaced: on(advertise).is_none()
                 && local
                     .iter()
-                    .any(|address| !is_for_containers(&address.interface)),
+                    .any(|address| !is_container_bridge(&address.interface)),
             settings,
-            trouble: (!troubles.is_empty()).then(|| troubles.join("; ")),
+            address_error: (!problems.is_empty()).then(|| problems.join("; ")),
         }
     }
 
-    /// Reads them; `None` when the node is in no swarm.
+    /// Reads the settings. Returns `None` if the node is not in a swarm.
     ///
     /// # Errors
-    /// The file is there but cannot be used; the error names it.
+    /// Fails if the file exists but is unreadable or malformed.
     pub fn load(data_dir: &Path) -> Result<Option<Self>, SettingsError> {
         let path = file(data_dir);
         let text = match std::fs::read_to_string(&path) {
@@ -170,17 +171,17 @@ impl Settings {
         let settings: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
         if settings.format > FORMAT {
             return Err(format!(
-                "it has format {}, this build knows up to {FORMAT}: use a newer swarmd",
+                "it has format {}, but this build supports up to {FORMAT}: use a newer swarmd",
                 settings.format
             ));
         }
         Ok(settings)
     }
 
-    /// Writes them durably: a crash leaves the old file or the new one.
+    /// Writes the settings atomically and durably.
     ///
     /// # Errors
-    /// Writing failed; the error names the file.
+    /// Fails if the file cannot be written.
     pub fn save(&self, data_dir: &Path) -> Result<(), SettingsError> {
         let path = file(data_dir);
         let write = || -> std::io::Result<()> {
@@ -197,19 +198,19 @@ impl Settings {
         })
     }
 
-    /// Forgets them.
+    /// Deletes the settings, if they exist.
     ///
     /// # Errors
-    /// Removing failed; the error names the file.
+    /// Fails if the file cannot be removed.
     pub fn remove(data_dir: &Path) -> Result<(), SettingsError> {
         remove(data_dir, file(data_dir))
     }
 
-    /// Ends the membership for good, whatever comes after. What it has made on this machine is still
-    /// to be removed, until [`Settings::cleaned`]. Needs no space on the disk.
+    /// Ends the membership durably by renaming `node.json` to `left.json`, which marks cleanup as
+    /// pending until [`Settings::mark_cleaned`]. Works on a full disk.
     ///
     /// # Errors
-    /// The file cannot be renamed; the node is still a member then.
+    /// Fails if the file cannot be renamed. The node is then still a member.
     pub fn leave(data_dir: &Path) -> Result<(), SettingsError> {
         let path = file(data_dir);
         std::fs::rename(&path, left(data_dir))
@@ -217,22 +218,22 @@ impl Settings {
             .map_err(|source| SettingsError::Io { path, source })
     }
 
-    /// Whether this node has left a swarm, and something of it may still be on the machine.
+    /// Returns whether this node left a swarm whose containers or networks may still exist.
     #[must_use]
-    pub fn to_clean(data_dir: &Path) -> bool {
+    pub fn needs_cleanup(data_dir: &Path) -> bool {
         left(data_dir).exists()
     }
 
-    /// Nothing of the swarm that was left is on this machine any more.
+    /// Records that the cleanup after leaving a swarm is complete.
     ///
     /// # Errors
-    /// Removing the mark failed; the error names the file.
-    pub fn cleaned(data_dir: &Path) -> Result<(), SettingsError> {
+    /// Fails if the marker file cannot be removed.
+    pub fn mark_cleaned(data_dir: &Path) -> Result<(), SettingsError> {
         remove(data_dir, left(data_dir))
     }
 }
 
-/// Durably, or a power cut brings back a membership whose identity is gone.
+/// Removes a file durably. Otherwise a power cut could restore a membership without its identity.
 fn remove(data_dir: &Path, path: PathBuf) -> Result<(), SettingsError> {
     let removed =
         std::fs::remove_file(&path).and_then(|()| std::fs::File::open(data_dir)?.sync_all());
@@ -266,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_loaded_until_it_is_removed() {
+    fn settings_round_trip_until_removed() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap(), None);
         settings().save(dir.path()).unwrap();
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_starts_again_where_it_is_found_and_only_then() {
+    fn only_relevant_address_changes_require_a_restart() {
         let local = |list: &[(&str, &str)]| -> Vec<LocalAddress> {
             let address = |(interface, addr): &(&str, &str)| LocalAddress {
                 interface: (*interface).to_owned(),
@@ -288,28 +289,28 @@ mod tests {
         let mut settings = settings();
         let found = Some(Origin::Found("eth0".to_owned()));
         (settings.advertise_from, settings.data_path_from) = (found.clone(), found);
-        let first = settings.place(&local(&[("eth0", "10.0.0.1")]));
-        assert_eq!((&first.settings, &first.trouble), (&settings, &None));
-        assert!(!first.leads_to(&first.clone()));
-        // A lease that ends, and another one.
-        let nowhere = settings.place(&local(&[]));
-        assert!(nowhere.trouble.is_some() && !first.leads_to(&nowhere));
-        assert_eq!(nowhere.own_manager.to_string(), "127.0.0.1:2377");
-        // Another in its place: its own agent must not lose the manager.
-        let replaced = settings.place(&local(&[("eth1", "10.0.0.9")]));
-        assert!(replaced.trouble.is_some() && first.leads_to(&replaced));
-        assert!(!nowhere.leads_to(&replaced) && !replaced.leads_to(&nowhere));
-        let moved = settings.place(&local(&[("eth0", "10.0.0.9")]));
-        assert!(first.leads_to(&moved) && nowhere.leads_to(&moved));
+        let first = settings.locate(&local(&[("eth0", "10.0.0.1")]));
+        assert_eq!((&first.settings, &first.address_error), (&settings, &None));
+        assert!(!first.requires_restart(&first.clone()));
+        // The DHCP lease expires.
+        let nowhere = settings.locate(&local(&[]));
+        assert!(nowhere.address_error.is_some() && !first.requires_restart(&nowhere));
+        assert_eq!(nowhere.local_manager.to_string(), "127.0.0.1:2377");
+        // Another interface has an address: the agent must still reach the local manager.
+        let replaced = settings.locate(&local(&[("eth1", "10.0.0.9")]));
+        assert!(replaced.address_error.is_some() && first.requires_restart(&replaced));
+        assert!(!nowhere.requires_restart(&replaced) && !replaced.requires_restart(&nowhere));
+        let moved = settings.locate(&local(&[("eth0", "10.0.0.9")]));
+        assert!(first.requires_restart(&moved) && nowhere.requires_restart(&moved));
         assert_eq!(moved.settings.advertise_addr.to_string(), "10.0.0.9:2377");
         assert_eq!(moved.settings.data_path_addr.to_string(), "10.0.0.9");
-        // The same address on another card, which may take smaller packets.
-        assert!(first.leads_to(&settings.place(&local(&[("eth1", "10.0.0.1")]))));
-        // Booted before its network was up.
-        assert!(nowhere.leads_to(&first));
-        // What is bound to the address moves with it.
+        // The same address on another interface, which may have a smaller MTU.
+        assert!(first.requires_restart(&settings.locate(&local(&[("eth1", "10.0.0.1")]))));
+        // The node started before its network was up.
+        assert!(nowhere.requires_restart(&first));
+        // A listen address equal to the advertise address follows it.
         settings.listen_addr = settings.advertise_addr;
-        let moved = settings.place(&local(&[("eth0", "10.0.0.9")]));
+        let moved = settings.locate(&local(&[("eth0", "10.0.0.9")]));
         assert_eq!(moved.settings.listen_addr.to_string(), "10.0.0.9:2377");
     }
 

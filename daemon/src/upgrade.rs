@@ -1,8 +1,9 @@
-//! How a node changes its build, and gets back without a person.
+//! Upgrades swarmd in place, with automatic rollback.
 //!
-//! The installed file is never written: other builds are kept in the data directory ([`builds`]). For a trial the old build
-//! stays as the parent of the new one. However the trial ends, the process then becomes the build that is recorded
-//! ([`process`]). It keeps its PID all the while, so that systemd notices nothing.
+//! The installed binary is never modified; uploaded builds are stored in the data directory
+//! ([`builds`]). During a trial, the old build supervises the new one as its parent. When the trial
+//! ends, for any reason, the parent execs the active build ([`process`]). Its PID never changes, so
+//! systemd sees no restart.
 
 pub mod builds;
 pub mod process;

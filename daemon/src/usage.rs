@@ -1,4 +1,4 @@
-//! Tells the managers what the containers of this node use, and which of its volumes are restricted.
+//! Reports the resource usage of this node's containers, and its restricted volumes, to a manager.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::node::Node;
 
-/// Never ends by itself. A report that fails is not sent again: the next one says more.
+/// Sends reports until it is dropped. A failed report is not retried; the next one supersedes it.
 pub async fn report(node: Arc<Node>, containers: Containers) {
     let mut meter = Meter::default();
     let mut count_requests = Vec::new();
-    // To the manager of a session, for as long as that lasts.
+    // The client for the current session's manager, reused while the session lasts.
     let mut connected = None;
     let mut usage = BTreeMap::new();
     let mut next_reading = Instant::now() + USAGE_INTERVAL;
@@ -31,7 +31,7 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
             next_reading = Instant::now() + USAGE_INTERVAL;
         }
         let Some((identity, session)) =
-            node.look(|member| (Arc::clone(&member.identity), member.agent.session()))
+            node.with_membership(|member| (Arc::clone(&member.identity), member.agent.session()))
         else {
             continue;
         };
@@ -57,8 +57,8 @@ pub async fn report(node: Arc<Node>, containers: Containers) {
             })
             .await
         {
-            Ok(answer) => count_requests = answer.into_inner().count_requests,
-            Err(status) => tracing::debug!(%status, "what the containers use is not reported"),
+            Ok(response) => count_requests = response.into_inner().count_requests,
+            Err(status) => tracing::debug!(%status, "cannot report resource usage"),
         }
     }
 }

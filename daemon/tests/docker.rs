@@ -1,4 +1,4 @@
-//! The `docker` command, as people have it, typed at a node of ours: one whose containers and kernel are fakes.
+//! Runs the real `docker` CLI against a node with a fake runtime and data plane.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -27,10 +27,10 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-struct Somewhere;
+struct FakeHost;
 
 #[async_trait::async_trait]
-impl Host for Somewhere {
+impl Host for FakeHost {
     fn addresses(&self) -> std::io::Result<Vec<LocalAddress>> {
         Ok(vec![LocalAddress {
             interface: "eth0".to_owned(),
@@ -59,13 +59,13 @@ impl Host for Somewhere {
     }
 }
 
-/// A node, its socket, and the command that speaks to it. All of it ends with this.
+/// A node with its Docker API socket, and helpers that run the CLI against it.
 struct Engine {
     dir: TempDir,
     node: Arc<Node>,
     containers: Containers,
     runtime: Arc<FakeRuntime>,
-    nodes: Arc<docker::Reach>,
+    nodes: Arc<docker::NodeConnector>,
     server: JoinHandle<()>,
     _ended: mpsc::Receiver<String>,
 }
@@ -100,7 +100,7 @@ impl Engine {
             data_dir: data_dir.clone(),
             engine_labels: Vec::new(),
             generic_resources: Vec::new(),
-            host: Arc::new(Somewhere),
+            host: Arc::new(FakeHost),
             net: Tcp::shared(),
             disk: SystemDisk::shared(),
             threads: Threads::Own,
@@ -111,17 +111,17 @@ impl Engine {
             volumes: Arc::new(swarm_agent::volumes::NoVolumes),
             attachments,
             containers: Some(containers.clone()),
-            remote: Default::default(),
+            docker_tls: Default::default(),
             relay,
         };
         let (fatal, ended) = mpsc::channel(1);
         let slot = ManagerSlot::default();
         let node = Node::new(environment, slot.clone(), fatal);
-        node.resume(node.hold().await).await.unwrap();
+        node.resume(node.lock().await).await.unwrap();
         let listener = docker::listen(&dir.path().join(docker::NODE_SOCKET))
             .await
             .unwrap();
-        let (nodes, own) = docker::Reach::new(&node, slot.clone());
+        let (nodes, own) = docker::NodeConnector::new(&node, slot.clone());
         let services = docker::services(local_services(&node, slot, nodes.clone()).unwrap());
         let about = docker::about(&data_dir);
         let api = Api::new(services, Some(containers.clone()), about).with_nodes(nodes.clone());
@@ -153,11 +153,11 @@ impl Engine {
             .kill_on_drop(true);
         let output = command.output().await;
         output.unwrap_or_else(|error| {
-            panic!("this test types the real `docker` command, which cannot be started: {error}")
+            panic!("this test needs the real `docker` command, which cannot be started: {error}")
         })
     }
 
-    /// What the command prints when it succeeds.
+    /// Runs a command that must succeed, and returns its stdout.
     async fn docker(&self, args: &[&str]) -> String {
         let output = self.output(args).await;
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -168,7 +168,7 @@ impl Engine {
             .to_owned()
     }
 
-    /// What it says when it is refused.
+    /// Runs a command that must fail, and returns its stderr.
     async fn refused(&self, args: &[&str]) -> String {
         let output = self.output(args).await;
         let printed = String::from_utf8_lossy(&output.stdout);
@@ -334,7 +334,7 @@ async fn networks(engine: &Engine) {
 }
 
 async fn services(engine: &Engine) {
-    // In the foreground: it returns when all tasks have run for a while.
+    // Without -d, the command returns once all tasks have been running for a while.
     let made = engine
         .docker(&[
             "service",
@@ -419,7 +419,7 @@ async fn services(engine: &Engine) {
         "--format",
         "{{.Spec.TaskTemplate.ContainerSpec.Env}}",
     ];
-    // The command sends them in any order.
+    // The CLI sends the variables in arbitrary order.
     let both = engine.docker(&env).await;
     assert!(both.contains("A=1") && both.contains("B=2"), "{both}");
     engine.docker(&["service", "rollback", "-d", "web"]).await;
@@ -445,7 +445,7 @@ async fn services(engine: &Engine) {
     let in_use = engine.refused(&["network", "rm", "my-net"]).await;
     assert!(in_use.contains("is in use by service"), "{in_use}");
     assert_eq!(engine.docker(&["service", "rm", "web"]).await, "web");
-    // Whole seconds are all that the command sends: up to the next one.
+    // The CLI truncates times to seconds, so end the range one second in the future.
     let events = [
         "events",
         "--since",
@@ -538,7 +538,7 @@ async fn the_docker_command_runs_containers() {
     assert_eq!(engine.docker(&["rm", "-v", "api"]).await, "api");
     assert_eq!(engine.docker(&["ps", "-aq"]).await, "");
 
-    // `run` waits for the end, with the exit code as its own.
+    // `run` waits for the container and exits with its exit code.
     (engine.runtime).change(|state| state.exit_at_once = Some(7));
     let ended = engine.output(&["run", "--rm", "nginx", "false"]).await;
     assert_eq!(
@@ -566,7 +566,7 @@ async fn the_docker_command_runs_containers() {
     );
     assert_eq!(engine.docker(&["network", "rm", "mine"]).await, "mine");
     assert_eq!(engine.docker(&["volume", "rm", "data"]).await, "data");
-    // Clients know whole seconds: what happens in this one is before the next.
+    // `--until` has a resolution of seconds, so round up to include the current second.
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let until = (now + 1).to_string();
     let events = [
@@ -619,7 +619,7 @@ async fn a_manager_reaches_the_api_of_every_node() {
         let info: serde_json::Value = serde_json::from_slice(&body).unwrap();
         assert_eq!(info["Name"], name);
     }
-    // A process, with its streams on the connection itself.
+    // An exec whose streams use the upgraded connection.
     let post = |path: &str, body: &str| {
         let request = Request::post(path).header("Content-Type", "application/json");
         request.body(body.to_owned()).unwrap()
@@ -656,7 +656,7 @@ async fn a_manager_reaches_the_api_of_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_make_no_sense_are_refused_in_dockers_form() {
+async fn invalid_requests_get_docker_style_errors() {
     let engine = Engine::start().await;
     let socket = engine.socket();
     for (request, status, body) in [
@@ -692,13 +692,13 @@ async fn requests_that_make_no_sense_are_refused_in_dockers_form() {
     engine.stop().await;
 }
 
-/// One request on a connection of its own: headers in lower case, and body.
+/// Sends one request on a new connection, and returns the lowercased headers and the body.
 async fn ask(socket: &Path, request: &str) -> (String, String) {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut connection = tokio::net::UnixStream::connect(socket).await.unwrap();
     let text = format!("{request} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n");
     connection.write_all(text.as_bytes()).await.unwrap();
-    // As `nc` does it: there is no more to say, and an answer to come.
+    // Half-close as `nc` does; the response must still arrive.
     connection.shutdown().await.unwrap();
     let mut answer = String::new();
     connection.read_to_string(&mut answer).await.unwrap();

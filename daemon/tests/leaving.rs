@@ -1,4 +1,4 @@
-//! A node that leaves has left, whatever resists.
+//! Tests that `swarm leave` is final even if cleanup fails, and spares standalone containers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use swarm_identity::Tcp;
 use swarm_proto::v1::{InitRequest, LocalState, NodeDescription};
 use tokio::sync::mpsc;
 
-struct Somewhere;
+struct FakeHost;
 
 #[async_trait::async_trait]
-impl Host for Somewhere {
+impl Host for FakeHost {
     fn addresses(&self) -> std::io::Result<Vec<LocalAddress>> {
         Ok(vec![LocalAddress {
             interface: "eth0".to_owned(),
@@ -38,7 +38,7 @@ impl Host for Somewhere {
     }
 }
 
-/// A process of that node, after its start.
+/// Starts a node on `dir`, as a new swarmd process would.
 async fn start(dir: &Path, dataplane: &Arc<FakeDataplane>) -> (Arc<Node>, mpsc::Receiver<String>) {
     start_with(dir, FakeRuntime::new(Arc::default()), dataplane).await
 }
@@ -53,7 +53,7 @@ async fn start_with(
         data_dir: dir.to_owned(),
         engine_labels: Vec::new(),
         generic_resources: Vec::new(),
-        host: Arc::new(Somewhere),
+        host: Arc::new(FakeHost),
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
         threads: Threads::Own,
@@ -63,13 +63,13 @@ async fn start_with(
         volumes: Arc::new(swarm_agent::volumes::NoVolumes),
         attachments: Default::default(),
         containers: None,
-        remote: Default::default(),
+        docker_tls: Default::default(),
         relay: Default::default(),
         dataplane: Arc::clone(dataplane) as Arc<dyn Dataplane>,
     };
     let (fatal, ended) = mpsc::channel(1);
     let node = Node::new(environment, ManagerSlot::default(), fatal);
-    node.resume(node.hold().await).await.unwrap();
+    node.resume(node.lock().await).await.unwrap();
     (node, ended)
 }
 
@@ -89,7 +89,7 @@ fn torn_down(dataplane: &FakeDataplane) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_left_stays_out_and_what_resisted_is_removed_at_the_next_start() {
+async fn leaving_is_final_and_failed_cleanup_is_retried_at_the_next_start() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let dir = tempfile::tempdir().unwrap();
     let dataplane = FakeDataplane::new(Arc::default());
@@ -105,9 +105,9 @@ async fn a_node_that_left_stays_out_and_what_resisted_is_removed_at_the_next_sta
     assert!(node.leave(true).await.is_err());
     drop(node);
 
-    // Nothing brings the membership back, and each start tries again until nothing is left.
-    for (resists, tried) in [(true, 2), (false, 3), (false, 3)] {
-        dataplane.change(|state| state.broken_teardown = resists);
+    // The membership never returns, and each start retries the cleanup until it succeeds.
+    for (fails, tried) in [(true, 2), (false, 3), (false, 3)] {
+        dataplane.change(|state| state.broken_teardown = fails);
         let (node, _ended) = start(dir.path(), &dataplane).await;
         assert_eq!(node.info().state(), LocalState::Inactive);
         assert_eq!(torn_down(&dataplane), tried);
@@ -117,7 +117,7 @@ async fn a_node_that_left_stays_out_and_what_resisted_is_removed_at_the_next_sta
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_persons_container_runs_on_while_its_node_joins_and_leaves() {
+async fn a_standalone_container_survives_init_and_leave() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let dir = tempfile::tempdir().unwrap();
     let dataplane = FakeDataplane::new(Arc::default());

@@ -1,4 +1,4 @@
-//! The builds of swarmd that a node has beside the installed one, and which of them is to run.
+//! Stores uploaded builds of swarmd and records which build is active.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// Names the build that is to run, and the installed file that it takes the place of.
+/// File that names the active build and identifies the installed binary that it overrides.
 const RECORD: &str = "current";
-/// An upgrade that is under way needs them: the one that it brings, and the one to go back to.
+/// Inactive builds to retain. An upgrade in progress needs its target and its rollback build.
 const OTHERS_KEPT: usize = 2;
 
-/// A build is named by its SHA-256 in hex; "" is the installed one.
+/// The builds of a node. A build's name is its SHA-256 in hex; "" is the installed binary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Builds {
     dir: PathBuf,
     installed: PathBuf,
-    /// Of the installed file, when swarmd was started.
+    /// Size and mtime of the installed binary when swarmd started.
     stamp: String,
 }
 
 impl Builds {
-    /// Those of the node with this directory, whose swarmd is installed at that path.
+    /// Creates the store in `data_dir`, for the binary installed at `installed`.
     #[must_use]
     pub fn new(data_dir: &Path, installed: PathBuf) -> Self {
         Self {
@@ -32,7 +32,7 @@ impl Builds {
         }
     }
 
-    /// Where a build is or would be; `None` if this is no name of one.
+    /// Returns the path of a build, whether or not it exists; `None` if the name is invalid.
     #[must_use]
     pub fn path(&self, build: &str) -> Option<PathBuf> {
         match build {
@@ -43,12 +43,13 @@ impl Builds {
         }
     }
 
-    /// Another file was installed since swarmd was started: there is no way back to the one that ran.
+    /// Returns whether the installed binary changed since startup, which makes rollback impossible.
     pub(super) fn is_replaced(&self) -> bool {
         stamp(&self.installed) != self.stamp
     }
 
-    /// The one that is to run. Whoever installs another file, as a package does, has the last word.
+    /// Returns the active build. Replacing the installed binary, as a package upgrade does, makes
+    /// that binary active again.
     #[must_use]
     pub fn current(&self) -> String {
         let record = fs::read_to_string(self.dir.join(RECORD)).unwrap_or_default();
@@ -59,7 +60,7 @@ impl Builds {
             .to_owned()
     }
 
-    /// This one is to run from now on, durably.
+    /// Persists `build` as the active build.
     pub(super) fn record(&self, build: &str) -> io::Result<()> {
         let mut file = self.scratch()?;
         write!(file, "{build}{}", self.stamp)?;
@@ -68,13 +69,13 @@ impl Builds {
         File::open(&self.dir)?.sync_all()
     }
 
-    /// A file that can be renamed to any path here.
+    /// Creates a temporary file that can be renamed to any path in the store.
     pub(super) fn scratch(&self) -> io::Result<tempfile::NamedTempFile> {
         fs::create_dir_all(&self.dir)?;
         tempfile::NamedTempFile::new_in(&self.dir)
     }
 
-    /// Removes all but the one that runs and the newest others, and what is left of files that were being written.
+    /// Removes incomplete uploads and all builds except the running one and the newest others.
     #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
     pub(super) fn prune(&self, running: &str) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
@@ -97,7 +98,7 @@ impl Builds {
     }
 }
 
-/// Changes when another file is put there.
+/// Returns a file's size and mtime, which change when the file is replaced.
 fn stamp(path: &Path) -> String {
     let (size, seconds, nanos) = fs::metadata(path)
         .map(|file| (file.len(), file.mtime(), file.mtime_nsec()))

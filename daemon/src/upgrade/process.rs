@@ -1,4 +1,4 @@
-//! How this process becomes another build, or watches over one.
+//! Execs another build of swarmd, or supervises one during its trial.
 
 use std::convert::Infallible;
 use std::ffi::CString;
@@ -23,63 +23,69 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::builds::Builds;
 
-/// Set when the standard input has a [`Handover`].
+/// Environment variable that is set when stdin holds a [`Handover`].
 const VARIABLE: &str = "SWARM_HANDOVER";
 
-/// A build that is tried.
+/// A trial run of a new build.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Trial {
-    /// Its name.
+    /// The build's name.
     pub build: String,
-    /// It is killed after so long.
+    /// Time after which the build is killed, unless the trial was ended.
     pub within: Duration,
 }
 
-/// What a process is there for.
+/// The role of a swarmd process in an upgrade. The serialized names are fixed, because different
+/// builds exchange them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Part {
-    /// It is the node.
+pub enum ProcessRole {
+    /// Runs the node normally.
     Node,
-    /// It is the node, as the child of one that watches and has this feature level.
-    OnTrial(u32),
-    /// It starts another build, and waits for its end.
-    Watch(Trial),
+    /// Runs the node during a trial, as the child of a supervisor with this feature level.
+    #[serde(rename = "OnTrial")]
+    Candidate(u32),
+    /// Starts the trial's build and waits for it to exit.
+    #[serde(rename = "Watch")]
+    Supervisor(Trial),
 }
 
-/// What one build tells the next, in memory. Later builds must read it: fields are only added, with defaults.
+/// State that one build passes to the next through a memfd. Later builds must be able to read it,
+/// so only add fields, and give them defaults.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Handover {
-    /// Those of the node.
+    /// The node's build store.
     pub builds: Builds,
-    /// The one that runs.
+    /// Name of the build that receives this state.
     pub build: String,
-    /// What it is to do.
-    pub part: Part,
-    /// How the last trial has ended.
+    /// The role of that build's process.
+    #[serde(rename = "part")]
+    pub role: ProcessRole,
+    /// Outcome of the last trial.
     pub last_trial: String,
-    /// A manager that was unlocked stays so.
+    /// The unlock key, so that an unlocked manager stays unlocked.
     pub unlock_key: Option<String>,
-    /// The soft and hard limit that swarmd was started with: containers get those, and swarmd raises its own.
+    /// The original soft and hard `RLIMIT_NOFILE`. Containers inherit these; swarmd raises its own.
     open_files: (u64, u64),
 }
 
 impl Handover {
-    /// What the build before has said. A process that nobody has told anything becomes the recorded build first.
+    /// Reads the state passed by the previous build. On a fresh start, execs the active build
+    /// instead, unless that is the installed binary.
     ///
     /// # Errors
-    /// It cannot be read, or the recorded build cannot be started.
+    /// Fails if the state cannot be read or the active build cannot be started.
     pub fn take(builds: Builds) -> Result<Self> {
         if std::env::var_os(VARIABLE).is_some() {
-            let told = serde_json::from_reader(io::stdin())
-                .context("reading what the build before has handed over")?;
+            let state = serde_json::from_reader(io::stdin())
+                .context("reading the state passed by the previous build")?;
             dup2_stdin(File::open("/dev/null")?)?;
-            return Ok(told);
+            return Ok(state);
         }
         let open_files = getrlimit(Resource::RLIMIT_NOFILE)?;
         let first = Self {
             build: builds.current(),
             builds,
-            part: Part::Node,
+            role: ProcessRole::Node,
             last_trial: String::new(),
             unlock_key: None,
             open_files,
@@ -91,42 +97,44 @@ impl Handover {
         }
     }
 
-    /// The feature level to tell the managers. On trial, nothing must be written that the build before could not read.
+    /// Returns the feature level to report to the managers. During a trial it is capped, so that
+    /// nothing is written that the previous build could not read.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        match self.part {
-            Part::OnTrial(before) => before.min(LEVEL),
+        match self.role {
+            ProcessRole::Candidate(before) => before.min(LEVEL),
             _ => LEVEL,
         }
     }
 
-    /// Returns the program of this build and its standard input. Puts back the limit of open files.
+    /// Returns the executable of this build and its stdin. Restores the original `RLIMIT_NOFILE`.
     fn prepare(&self) -> Result<(PathBuf, File)> {
-        let mut told = File::from(memfd_create("handover", MFdFlags::MFD_CLOEXEC)?);
-        serde_json::to_writer(&mut told, self)?;
-        told.rewind()?;
+        let mut state = File::from(memfd_create("handover", MFdFlags::MFD_CLOEXEC)?);
+        serde_json::to_writer(&mut state, self)?;
+        state.rewind()?;
         setrlimit(
             Resource::RLIMIT_NOFILE,
             self.open_files.0,
             self.open_files.1,
         )?;
         let program = self.builds.path(&self.build);
-        Ok((program.context("there is no such build")?, told))
+        Ok((program.context("invalid build name")?, state))
     }
 
     fn command(&self) -> Result<Command> {
-        let (program, told) = self.prepare()?;
+        let (program, state) = self.prepare()?;
         let mut command = Command::new(program);
         command
             .args(std::env::args_os().skip(1))
             .env(VARIABLE, "1")
-            .stdin(told);
+            .stdin(state);
         Ok(command)
     }
 
-    /// Not `Command::exec`: that makes SIGPIPE fatal first, while other threads still write to closing connections.
+    /// Avoids `Command::exec`, which first makes SIGPIPE fatal while other threads still write to
+    /// closing connections.
     fn try_exec(&self) -> Result<Infallible> {
-        let (program, told) = self.prepare()?;
+        let (program, state) = self.prepare()?;
         let mut args = Vec::new();
         for arg in [program.into()]
             .into_iter()
@@ -140,11 +148,11 @@ impl Handover {
                 [name.as_bytes(), value.as_bytes()].join(&b'='),
             )?);
         }
-        dup2_stdin(told)?;
+        dup2_stdin(state)?;
         Ok(execve(&args[0], &args, &environment)?)
     }
 
-    /// Makes this process that build, with the same arguments. Returns only if that fails.
+    /// Replaces this process with `self.build`, with the same arguments. Returns only on failure.
     #[must_use]
     pub fn exec(&self) -> anyhow::Error {
         let Err(error) = self.try_exec();
@@ -154,36 +162,36 @@ impl Handover {
         ))
     }
 
-    /// Runs a trial, then becomes the recorded build. Returns only if it is told to stop, or that fails.
+    /// Runs a trial, then execs the active build. Returns only on SIGTERM or failure.
     ///
     /// # Errors
-    /// The recorded build cannot be started.
-    pub async fn watch(self, trial: Trial) -> Result<()> {
+    /// Fails if the active build cannot be started.
+    pub async fn supervise(self, trial: Trial) -> Result<()> {
         let last_trial = match self.run(trial).await {
             Ok(None) => return Ok(()),
             Ok(Some(end)) => end,
-            Err(error) => format!("it did not start: {error:#}"),
+            Err(error) => format!("the new swarmd did not start: {error:#}"),
         };
         let next = Self {
             build: self.builds.current(),
-            part: Part::Node,
+            role: ProcessRole::Node,
             last_trial,
             ..self
         };
         tracing::info!(
-            end = next.last_trial,
-            goes_on = next.build,
-            "the trial of a build is over"
+            outcome = next.last_trial,
+            active_build = next.build,
+            "the upgrade trial has ended"
         );
         Err(next.exec())
     }
 
-    /// Returns how the trial has ended; `None` if this process is to end with it.
+    /// Runs the trial and returns its outcome, or `None` if this process received SIGTERM.
     async fn run(&self, trial: Trial) -> Result<Option<String>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut command = Self {
             build: trial.build,
-            part: Part::OnTrial(LEVEL),
+            role: ProcessRole::Candidate(LEVEL),
             ..self.clone()
         }
         .command()?;
@@ -192,12 +200,12 @@ impl Handover {
         let mut child = tokio::process::Command::from(command)
             .env_remove("NOTIFY_SOCKET")
             .spawn()?;
-        let pid = Pid::from_raw(child.id().context("it has no PID")?.cast_signed());
+        let pid = Pid::from_raw(child.id().context("the child process has no PID")?.cast_signed());
         tokio::select! {
-            status = child.wait() => Ok(Some(format!("it has ended with {}", status?))),
+            status = child.wait() => Ok(Some(format!("the new swarmd ended with {}", status?))),
             () = tokio::time::sleep(trial.within) => {
                 child.kill().await?;
-                Ok(Some(format!("it was not found well within {:?}", trial.within)))
+                Ok(Some(format!("the new swarmd was not confirmed healthy within {:?}", trial.within)))
             }
             _ = terminate.recv() => {
                 kill(pid, Signal::SIGTERM)?;
@@ -208,7 +216,8 @@ impl Handover {
     }
 }
 
-/// Waits for the children that this process has from its time as another build. To be called before it starts any.
+/// Reaps the children that this process started before its exec. Call this before spawning any
+/// new children.
 pub fn reap_inherited() -> impl Future<Output = io::Result<()>> {
     let is_running_child =
         |pid: &Pid| waitpid(*pid, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive);

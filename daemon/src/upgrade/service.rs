@@ -1,4 +1,4 @@
-//! The `Upgrade` service: `upgrade.proto` says what it does.
+//! The `Upgrade` gRPC service, documented in `upgrade.proto`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -24,14 +24,14 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::process::{Handover, Part, Trial};
+use super::process::{Handover, ProcessRole, Trial};
 use crate::node::{Node, failed};
-use crate::timing::{CHECK_MAX, QUORUM_MAX, TRIAL_MAX};
+use crate::timing::{CHECK_TIMEOUT, QUORUM_TIMEOUT, TRIAL_MAX};
 
-/// Bytes of a build. One with all debug information has less.
+/// Size limit of a build in bytes; enough for one with full debug information.
 const BUILD_MAX: usize = 2 << 30;
 
-/// Of one process.
+/// Implements the `Upgrade` service for this process.
 pub struct Service {
     node: Arc<Node>,
     nodes: Arc<dyn Nodes>,
@@ -42,10 +42,11 @@ pub struct Service {
     stop: mpsc::Sender<Option<Trial>>,
 }
 
-type Answer = Result<Response<BuildStatus>, Status>;
+type StatusResult = Result<Response<BuildStatus>, Status>;
 
 impl Service {
-    /// `config` is the node's file of settings. `stop` is told when the process is to stop, and which trial comes then.
+    /// Creates the server. `config` is the path of the configuration file. `stop` requests a
+    /// shutdown, optionally followed by a trial.
     pub fn server(
         node: Arc<Node>,
         nodes: Arc<dyn Nodes>,
@@ -64,8 +65,9 @@ impl Service {
         })
     }
 
-    /// The same service of the node that a request names, which names none afterwards.
-    async fn elsewhere(
+    /// Returns a client for the node that a request names, or `None` for a local request. Clears
+    /// `node_id`, so that the target does not forward the request again.
+    async fn forward_to(
         &self,
         node_id: &mut String,
     ) -> Result<Option<UpgradeClient<Channel>>, Status> {
@@ -73,55 +75,55 @@ impl Service {
             return Ok(None);
         }
         let reached = channel(&*self.nodes, &std::mem::take(node_id)).await;
-        Ok(Some(UpgradeClient::new(reached.map_err(|refusal| {
-            Status::unavailable(refusal.message)
+        Ok(Some(UpgradeClient::new(reached.map_err(|error| {
+            Status::unavailable(error.message)
         })?)))
     }
 
     fn status(&self) -> BuildStatus {
         BuildStatus {
             build: self.process.build.clone(),
-            on_trial: matches!(self.process.part, Part::OnTrial(_)),
+            on_trial: matches!(self.process.role, ProcessRole::Candidate(_)),
             start: self.start,
             last_trial: self.process.last_trial.clone(),
             ..BuildStatus::default()
         }
     }
 
-    /// Where a build is that may be staged or tried now.
+    /// Checks that a build may be staged or tried now, and returns its path.
     fn path(&self, build: &str) -> Result<PathBuf, Status> {
         if self.status().on_trial {
             return Err(Status::failed_precondition(
-                "a build is on trial here: wait for the end of that upgrade",
+                "an upgrade is in progress on this node: wait for it to finish",
             ));
         }
-        // The build that runs must be able to start again: it is the way back.
+        // Rollback requires that the running build can start again.
         if self.process.builds.is_replaced() {
             return Err(Status::failed_precondition(
-                "another swarmd was installed here than the one that runs: restart it first",
+                "the installed swarmd was replaced after it started: restart swarmd first",
             ));
         }
         crate::config::File::load(&self.config).map_err(|error| {
-            Status::failed_precondition(format!("the build that runs could not come back: {error}"))
+            Status::failed_precondition(format!("rollback would fail, because the running build cannot load its configuration: {error}"))
         })?;
         self.process
             .builds
             .path(build)
-            .ok_or_else(|| Status::invalid_argument("a build is named by its SHA-256"))
+            .ok_or_else(|| Status::invalid_argument("the build name must be a SHA-256 digest in hex"))
     }
 
-    fn stop_for(&self, trial: Option<Trial>) -> Answer {
+    fn stop_for(&self, trial: Option<Trial>) -> StatusResult {
         self.stop
             .try_send(trial)
-            .map_err(|_| Status::failed_precondition("swarmd is restarting already"))?;
+            .map_err(|_| Status::failed_precondition("swarmd is already restarting"))?;
         Ok(Response::new(self.status()))
     }
 
     async fn receive(&self, first: BuildChunk, rest: Streaming<BuildChunk>) -> Result<(), Status> {
-        let _alone = self
+        let _guard = self
             .staging
             .try_lock()
-            .map_err(|_| Status::failed_precondition("another build is arriving"))?;
+            .map_err(|_| Status::failed_precondition("another build is being uploaded"))?;
         let (build, path) = (first.build.clone(), self.path(&first.build)?);
         self.process.builds.prune(&self.process.build)?;
         let (mut file, mut digest, mut size) = (self.process.builds.scratch()?, Sha256::new(), 0);
@@ -129,19 +131,19 @@ impl Service {
         while let Some(chunk) = chunks.next().await.transpose()? {
             size += chunk.data.len();
             if size > BUILD_MAX {
-                return Err(Status::invalid_argument("no swarmd has more than 2 GiB"));
+                return Err(Status::invalid_argument("the build exceeds the limit of 2 GiB"));
             }
             digest.update(&chunk.data);
             file.write_all(&chunk.data)?;
         }
         if hex::encode(digest.finalize()) != build {
             return Err(Status::data_loss(
-                "the build has not arrived as it was sent",
+                "the uploaded build does not match its SHA-256 digest",
             ));
         }
         file.as_file()
             .set_permissions(Permissions::from_mode(0o755))?;
-        // Closed: the kernel starts no file that is open for writing.
+        // Close the file: the kernel refuses to execute a file that is open for writing.
         let file = file.into_temp_path();
         let durable =
             tokio::task::spawn_blocking(move || File::open(&file)?.sync_all().map(|()| file));
@@ -155,7 +157,7 @@ impl Service {
         Ok(File::open(dir)?.sync_all()?)
     }
 
-    async fn troubles(&self) -> Vec<String> {
+    async fn problems(&self) -> Vec<String> {
         let info = self.node.info();
         let mut troubles: Vec<String> = [info.error.clone()]
             .into_iter()
@@ -163,30 +165,31 @@ impl Service {
             .collect();
         if self
             .node
-            .look(|member| member.agent.session().borrow().is_heard())
+            .with_membership(|member| member.agent.session().borrow().is_heard())
             != Some(true)
         {
-            troubles.push("no leader hears its agent".to_owned());
+            troubles.push("its agent's heartbeats do not reach a leader".to_owned());
         }
         if info.role() == NodeRole::Manager {
             let read = async { self.node.raft().await.ok()?.read().await.ok() };
-            if !matches!(timeout(QUORUM_MAX, read).await, Ok(Some(_))) {
-                troubles.push("its manager does not keep up with a quorum".to_owned());
+            if !matches!(timeout(QUORUM_TIMEOUT, read).await, Ok(Some(_))) {
+                troubles.push("its manager cannot complete a quorum read".to_owned());
             }
         }
         troubles
     }
 }
 
-/// Whether this is a swarmd that runs here, takes the settings, and can end its trial.
+/// Checks that `program` is a swarmd that runs on this host, accepts the configuration and
+/// supports trials.
 async fn check(program: &Path, config: &Path) -> Result<(), String> {
-    let said = run(program, &["--feature-level".as_ref()]).await?;
-    if !said
+    let printed = run(program, &["--feature-level".as_ref()]).await?;
+    if !printed
         .trim()
         .parse()
         .is_ok_and(|has: u32| has >= level::OPERATIONS)
     {
-        return Err("this is not a swarmd".to_owned());
+        return Err("the file is not a swarmd that supports upgrades".to_owned());
     }
     run(
         program,
@@ -205,20 +208,20 @@ async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {
         .args(args)
         .kill_on_drop(true)
         .output();
-    let output = timeout(CHECK_MAX, output).await.map_err(|_| {
+    let output = timeout(CHECK_TIMEOUT, output).await.map_err(|_| {
         format!(
-            "it does not answer {} within {CHECK_MAX:?}",
+            "the new swarmd did not finish {} within {CHECK_TIMEOUT:?}",
             args[0].display()
         )
     })?;
-    let output = output.map_err(|error| format!("it does not run there: {error}"))?;
+    let output = output.map_err(|error| format!("the new swarmd cannot be executed on the node: {error}"))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
+        let printed = String::from_utf8_lossy(&output.stderr);
         return Err(format!(
-            "asked for {}, it ends with {}: {}",
+            "the new swarmd failed to run {} ({}): {}",
             args[0].display(),
             output.status,
-            said.lines().next().unwrap_or_default()
+            printed.lines().next().unwrap_or_default()
         ));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -226,11 +229,11 @@ async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {
 
 #[tonic::async_trait]
 impl Upgrade for Service {
-    async fn stage(&self, request: Request<Streaming<BuildChunk>>) -> Answer {
+    async fn stage(&self, request: Request<Streaming<BuildChunk>>) -> StatusResult {
         let mut chunks = request.into_inner();
         let mut first = chunks.message().await?.unwrap_or_default();
-        if let Some(mut node) = self.elsewhere(&mut first.node_id).await? {
-            // One that breaks off is refused there, by its digest.
+        if let Some(mut node) = self.forward_to(&mut first.node_id).await? {
+            // If the upload is cut short, the target rejects it by its digest.
             let rest = tokio_stream::StreamExt::map_while(chunks, Result::ok);
             return node.stage(stream::iter([first]).chain(rest)).await;
         }
@@ -238,38 +241,38 @@ impl Upgrade for Service {
         Ok(Response::new(self.status()))
     }
 
-    async fn begin_trial(&self, request: Request<BeginTrialRequest>) -> Answer {
+    async fn begin_trial(&self, request: Request<BeginTrialRequest>) -> StatusResult {
         person_of(&request).log(&format!(
             "try build {:?} on node {:?}",
             request.get_ref().build,
             request.get_ref().node_id
         ));
         let mut request = request.into_inner();
-        if let Some(mut node) = self.elsewhere(&mut request.node_id).await? {
+        if let Some(mut node) = self.forward_to(&mut request.node_id).await? {
             return node.begin_trial(request).await;
         }
         if !self.path(&request.build)?.exists() {
-            return Err(Status::failed_precondition("this build is not on the node"));
+            return Err(Status::failed_precondition("this build has not been uploaded to the node"));
         }
         let within = request
             .within
             .and_then(|within| Duration::try_from(within).ok())
             .filter(|within| *within <= TRIAL_MAX);
         let within =
-            within.ok_or_else(|| Status::invalid_argument("a trial takes at most an hour"))?;
+            within.ok_or_else(|| Status::invalid_argument("a trial needs a duration of at most one hour"))?;
         self.stop_for(Some(Trial {
             build: request.build,
             within,
         }))
     }
 
-    async fn end_trial(&self, request: Request<EndTrialRequest>) -> Answer {
+    async fn end_trial(&self, request: Request<EndTrialRequest>) -> StatusResult {
         let mut request = request.into_inner();
-        if let Some(mut node) = self.elsewhere(&mut request.node_id).await? {
+        if let Some(mut node) = self.forward_to(&mut request.node_id).await? {
             return node.end_trial(request).await;
         }
         if !self.status().on_trial {
-            return Err(Status::failed_precondition("no build is on trial"));
+            return Err(Status::failed_precondition("no upgrade trial is in progress"));
         }
         if request.keep {
             self.process.builds.record(&self.process.build)?;
@@ -277,14 +280,14 @@ impl Upgrade for Service {
         self.stop_for(None)
     }
 
-    async fn probe(&self, request: Request<ProbeRequest>) -> Answer {
+    async fn probe(&self, request: Request<ProbeRequest>) -> StatusResult {
         let mut request = request.into_inner();
-        if let Some(mut node) = self.elsewhere(&mut request.node_id).await? {
+        if let Some(mut node) = self.forward_to(&mut request.node_id).await? {
             return node.probe(request).await;
         }
-        let mut troubles = self.troubles().await;
-        let tasks = self.node.look(|member| member.agent.tasks());
-        troubles.extend(tasks.is_none().then(|| "its agent does not run".to_owned()));
+        let mut troubles = self.problems().await;
+        let tasks = self.node.with_membership(|member| member.agent.tasks());
+        troubles.extend(tasks.is_none().then(|| "its agent is not running".to_owned()));
         let running = tasks
             .into_iter()
             .flatten()

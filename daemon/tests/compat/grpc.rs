@@ -1,4 +1,4 @@
-//! gRPC methods, protobuf fields and enum values.
+//! Compatibility of gRPC methods, protobuf fields and enum values.
 
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};

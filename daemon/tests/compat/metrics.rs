@@ -13,7 +13,7 @@ use swarm_agent::network::fake::FakeDataplane;
 use swarm_agent::runtime::ContainerState;
 use swarm_agent::runtime::fake::FakeRuntime;
 use swarm_daemon::address::LocalAddress;
-use swarm_daemon::figures::Figures;
+use swarm_daemon::metrics::MetricsServer;
 use swarm_daemon::{Environment, Host, ManagerSlot, Node, docker, local_services};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_identity::Tcp;
@@ -31,7 +31,7 @@ use crate::interface::{Interface, breaks_of_releases, check_text, read_text};
 
 const FILE: &str = "metrics.txt";
 /// Limit for each wait. Only a failing test reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 
 /// Describes each sample of an OpenMetrics text by its family's type and its label names.
@@ -81,7 +81,7 @@ async fn metrics_of_every_release_are_kept() {
     running_container(&runtime, &first).await;
 
     // The manager and the journal follow the runtime with a delay.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut current = describe(&scrape(addr).await);
     while !breaks_of_releases(FILE, &current, read_text).is_empty() && Instant::now() < deadline {
         tokio::time::sleep(POLL).await;
@@ -92,7 +92,7 @@ async fn metrics_of_every_release_are_kept() {
 
 /// Waits for a running container other than `except`, and returns its ID.
 async fn running_container(runtime: &FakeRuntime, except: &str) -> String {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         for (id, container) in runtime.state().containers {
             if id != except && matches!(container.state, ContainerState::Running { .. }) {
@@ -174,7 +174,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         volumes: Arc::new(swarm_agent::volumes::NoVolumes),
         attachments,
         containers: Some(containers.clone()),
-        remote: Default::default(),
+        docker_tls: Default::default(),
         relay: Default::default(),
     };
     let slot = ManagerSlot::default();
@@ -182,10 +182,10 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     let weak = Arc::downgrade(&node);
     containers.show_tasks(move || {
         let node = weak.upgrade();
-        let tasks = node.and_then(|node| node.look(|member| member.agent.tasks()));
+        let tasks = node.and_then(|node| node.with_membership(|member| member.agent.tasks()));
         tasks.unwrap_or_default()
     });
-    node.resume(node.hold().await).await.unwrap();
+    node.resume(node.lock().await).await.unwrap();
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = free.local_addr().unwrap().to_string();
     drop(free);
@@ -196,13 +196,13 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
     };
     node.init(init).await.unwrap();
 
-    let (nodes, _) = docker::Reach::new(&node, slot.clone());
+    let (nodes, _) = docker::NodeConnector::new(&node, slot.clone());
     let services = docker::services(local_services(&node, slot, nodes).unwrap());
     create_workload(ControlClient::new(services)).await;
 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
-    tokio::spawn(Figures::new(node, containers).serve(Some(listener)));
+    tokio::spawn(MetricsServer::new(node, containers).serve(Some(listener)));
     addr
 }
 

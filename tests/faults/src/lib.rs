@@ -1,11 +1,9 @@
-//! Faults inside one process: preloaded by the lab into each host's `swarmd`, and by nothing else.
+//! An `LD_PRELOAD` library that injects faults into `swarmd`. Only the lab uses it.
 //!
-//! Stands before libc's functions of the same names: the wall clock may be wrong,
-//! syncing may take long, and writes below `/var/lib/swarm` may find no space. What
-//! is wrong is read at each call from the host's control file, mapped into memory,
-//! so that the lab changes it while the process runs. Takes itself out of the
-//! environment first, so that whatever the process starts is not concerned.
-//! Without a control file it passes everything on.
+//! Wraps libc functions to skew the wall clock, delay syncs, and fail writes below
+//! `/var/lib/swarm` with `ENOSPC`. Each call reads the active faults from the host's memory-mapped
+//! control file, so the lab can change them while the process runs. The library removes itself from
+//! the environment, so child processes are unaffected. Without a control file it injects nothing.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
@@ -13,7 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicPtr, AtomicU64, Ordering};
 
 mod control;
 
-/// Where a host's state is, as `swarmd` in its namespaces sees it.
+/// The state directory, as seen from the namespaces of `swarmd`.
 const STATE_DIR: &[u8] = b"/var/lib/swarm/";
 const NANOS: i64 = 1_000_000_000;
 
@@ -29,8 +27,8 @@ extern "C" fn init() {
     let mut variable = [0_u8; 64];
     variable[..control::VARIABLE.len()].copy_from_slice(control::VARIABLE.as_bytes());
     let variable = variable.as_ptr().cast::<c_char>();
-    // SAFETY: before main there is one thread, so nobody reads the environment meanwhile; the
-    // strings end with a zero; the mapping is of a whole page of a file that is not made shorter.
+    // SAFETY: only one thread exists before main, so nothing else reads the environment. The
+    // strings are NUL-terminated. The mapping covers one page of a file that is never truncated.
     unsafe {
         let path = libc::getenv(variable);
         if path.is_null() {
@@ -62,7 +60,7 @@ fn word(offset: usize) -> u64 {
     if control.is_null() {
         return 0;
     }
-    // SAFETY: the mapping is never undone, the offset is aligned and inside, and the file
+    // SAFETY: the mapping is never unmapped, the offset is aligned and in bounds, and the file
     // is only written in whole words.
     unsafe { (*control.add(offset).cast::<AtomicU64>()).load(Ordering::Relaxed) }
 }
@@ -76,23 +74,24 @@ fn skew() -> i64 {
     unsafe { (*control.add(control::SKEW).cast::<AtomicI64>()).load(Ordering::Relaxed) }
 }
 
-/// The function of this name that would have been called without this library.
+/// Looks up and caches the real function that this library wraps.
 fn next(cache: &AtomicPtr<c_void>, name: &CStr) -> *mut c_void {
     let known = cache.load(Ordering::Relaxed);
     if !known.is_null() {
         return known;
     }
-    // SAFETY: the name ends with a zero.
+    // SAFETY: the name is NUL-terminated.
     let found = unsafe { libc::dlsym(libc::RTLD_NEXT, name.as_ptr()) };
     if found.is_null() {
-        // SAFETY: takes no arguments; without the real function nothing can go on.
+        // SAFETY: `abort` takes no arguments. The process cannot continue without the real
+        // function.
         unsafe { libc::abort() }
     }
     cache.store(found, Ordering::Relaxed);
     found
 }
 
-/// Calls the next function of a name with a signature.
+/// Returns the real libc function with the given name and signature.
 macro_rules! next {
     ($name:literal, fn($($arg:ty),*) -> $result:ty) => {{
         static CACHE: AtomicPtr<c_void> = AtomicPtr::new(ptr::null_mut());
@@ -104,17 +103,17 @@ macro_rules! next {
 
 // --- The wall clock ---------------------------------------------------------
 
-/// As in clock_gettime(2), with the host's skew on the wall clock.
+/// Wraps clock_gettime(2), with the host's skew on the wall clock.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     let real = next!(
         c"clock_gettime",
         fn(libc::clockid_t, *mut libc::timespec) -> c_int
     );
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     let result = unsafe { real(clock, time) };
     let skew = skew();
     let wall = matches!(clock, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
@@ -129,17 +128,17 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::
     result
 }
 
-/// As in gettimeofday(2), with the host's skew.
+/// Wraps gettimeofday(2), with the host's skew.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn gettimeofday(time: *mut libc::timeval, zone: *mut c_void) -> c_int {
     let real = next!(
         c"gettimeofday",
         fn(*mut libc::timeval, *mut c_void) -> c_int
     );
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     let result = unsafe { real(time, zone) };
     let skew = skew();
     if skew != 0 && result == 0 && !time.is_null() {
@@ -153,17 +152,17 @@ pub unsafe extern "C" fn gettimeofday(time: *mut libc::timeval, zone: *mut c_voi
     result
 }
 
-/// As in time(2), with the host's skew.
+/// Wraps time(2), with the host's skew.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn time(out: *mut libc::time_t) -> libc::time_t {
     let mut now = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: `now` is ours; `out` is null or the caller's to be written.
+    // SAFETY: `now` is a local; `out` is null or writable, as the caller guarantees.
     unsafe {
         clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
         if !out.is_null() {
@@ -182,31 +181,31 @@ fn delay() {
     }
 }
 
-/// As in fsync(2), after the host's delay.
+/// Wraps fsync(2), after the host's delay.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fsync(file: c_int) -> c_int {
     delay();
     let real = next!(c"fsync", fn(c_int) -> c_int);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     unsafe { real(file) }
 }
 
-/// As in fdatasync(2), after the host's delay.
+/// Wraps fdatasync(2), after the host's delay.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fdatasync(file: c_int) -> c_int {
     delay();
     let real = next!(c"fdatasync", fn(c_int) -> c_int);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     unsafe { real(file) }
 }
 
-/// Whether a write to this file finds no space: the disk is full, and the file is on it.
+/// Returns whether a write to `file` must fail because the disk is full, and sets errno if so.
 fn full(file: c_int) -> bool {
     if word(control::FULL) == 0 {
         return false;
@@ -218,7 +217,7 @@ fn full(file: c_int) -> bool {
         write!(rest, "/proc/self/fd/{file}").is_ok()
     };
     let mut target = [0_u8; STATE_DIR.len()];
-    // SAFETY: the link's name ends with a zero; the target's length is given.
+    // SAFETY: `link` is NUL-terminated, and the length of `target` is passed.
     let length = unsafe {
         libc::readlink(
             link.as_ptr().cast(),
@@ -228,44 +227,44 @@ fn full(file: c_int) -> bool {
     };
     let below = written && usize::try_from(length) == Ok(STATE_DIR.len()) && target == STATE_DIR;
     if below {
-        // SAFETY: returns the place of this thread's errno.
+        // SAFETY: `__errno_location` returns a valid pointer to this thread's errno.
         unsafe { *libc::__errno_location() = libc::ENOSPC };
     }
     below
 }
 
-/// As in write(2); without space on a full disk.
+/// Wraps write(2), but fails with `ENOSPC` if the disk is full.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(file: c_int, from: *const c_void, count: usize) -> isize {
     if full(file) {
         return -1;
     }
     let real = next!(c"write", fn(c_int, *const c_void, usize) -> isize);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     unsafe { real(file, from, count) }
 }
 
-/// As in writev(2); without space on a full disk.
+/// Wraps writev(2), but fails with `ENOSPC` if the disk is full.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn writev(file: c_int, from: *const libc::iovec, count: c_int) -> isize {
     if full(file) {
         return -1;
     }
     let real = next!(c"writev", fn(c_int, *const libc::iovec, c_int) -> isize);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     unsafe { real(file, from, count) }
 }
 
-/// As in pwrite(2); without space on a full disk.
+/// Wraps pwrite(2), but fails with `ENOSPC` if the disk is full.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(
     file: c_int,
@@ -280,14 +279,14 @@ pub unsafe extern "C" fn pwrite64(
         c"pwrite64",
         fn(c_int, *const c_void, usize, libc::off64_t) -> isize
     );
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds libc's contract.
     unsafe { real(file, from, count, offset) }
 }
 
-/// As in pwrite(2); without space on a full disk.
+/// Wraps pwrite(2), but fails with `ENOSPC` if the disk is full.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite(
     file: c_int,
@@ -295,6 +294,6 @@ pub unsafe extern "C" fn pwrite(
     count: usize,
     offset: libc::off_t,
 ) -> isize {
-    // SAFETY: the caller's promise; offsets have 64 bits on the platforms the lab runs on.
+    // SAFETY: the caller upholds libc's contract; `off_t` has 64 bits on all lab platforms.
     unsafe { pwrite64(file, from, count, offset) }
 }

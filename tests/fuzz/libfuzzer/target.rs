@@ -1,4 +1,5 @@
-// One target as a libFuzzer program. `SWARM_FUZZ_SEEDS=DIR` makes it write its seeds there and end.
+// Defines a libFuzzer binary for one target. With `SWARM_FUZZ_SEEDS=DIR`, it writes its seeds to
+// DIR and exits.
 macro_rules! target {
     ($name:ident) => {
         libfuzzer_sys::fuzz_target!(

@@ -1,33 +1,32 @@
-//! The fuzz targets: for every parser of something from outside, a function that takes bytes and
-//! panics when a rule is broken.
+//! The fuzz targets: one function per parser of external input, which takes bytes and panics if an
+//! invariant is violated.
 //!
-//! What a target checks is written in the crate whose code it drives (`fuzzing.rs` there, behind the
-//! feature `fuzzing`); here are those that compare two crates, and the list of all. The list is
-//! driven by the tests beside this file (corpus and mutations of it, on any toolchain) and by
-//! libFuzzer (`libfuzzer/`, `run`).
+//! Most targets live in the crate that they test (`fuzzing.rs`, behind the `fuzzing` feature). This
+//! file has the targets that span two crates, and the list of all targets. Both `tests/replay.rs`
+//! (the corpus and mutations of it, on any toolchain) and libFuzzer (`libfuzzer/`, `run`) use it.
 
-/// Something to be fed with bytes.
+/// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Also that of its program and its corpus' directory.
+    /// Name of the target, of its binary and of its corpus directory.
     pub name: &'static str,
-    /// Panics when a rule is broken.
+    /// Runs one input, and panics if an invariant is violated.
     pub run: fn(&[u8]),
-    /// Valid inputs, made by the code itself: they never go stale.
+    /// Generates valid inputs with the current code, so they never go stale.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
 macro_rules! targets {
     ($($name:ident: $($run:ident)::+, $($seeds:ident)::+;)*) => {
-        /// All of them.
+        /// All fuzz targets.
         pub const TARGETS: &[Target] = &[$(Target { name: stringify!($name), run: run::$name, seeds: seeds::$name },)*];
 
-        /// Each by its name: a program that names one links no other.
+        /// One function per target, so that a binary links only the target that it uses.
         pub mod run {
             $(#[allow(missing_docs)] pub fn $name(data: &[u8]) { let _ = super::$($run)::+(data); })*
         }
 
-        /// Valid inputs for each.
+        /// Valid inputs for each target.
         pub mod seeds {
             $(#[allow(missing_docs)] #[must_use] pub fn $name() -> Vec<Vec<u8>> { super::$($seeds)::+() })*
         }
@@ -79,46 +78,47 @@ targets! {
     users: runtime::users, runtime::seeds::users;
 }
 
-/// The target of that name.
+/// Looks up a target by name.
 #[must_use]
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }
 
-/// Requests of the Control API; then the agent takes what the managers made of them.
+/// Applies Control API requests, then checks that the agent accepts the resulting assignments.
 pub fn control_requests(data: &[u8]) {
     let state = manager::control_requests(data);
     let messages = manager::assignments(&state, agent::NODE);
-    if let Err(sentence) = agent::accept(messages) {
-        panic!("the managers accepted what no agent can do: {sentence}");
+    if let Err(reason) = agent::accept(messages) {
+        panic!("the managers accepted a spec that the agent rejects: {reason}");
     }
 }
 
-/// The arguments of `service create`: what the command line asks for, the border answers.
+/// Parses `service create` arguments and passes the spec to the manager's validation.
 pub fn service_create(data: &[u8]) {
     if let Some(Ok(spec)) = cli::service_spec(data) {
         let _ = manager::check_service(&spec);
     }
 }
 
-/// A request of Docker's API: a service that it describes, the border answers.
+/// Decodes a Docker API request and passes any service spec in it to the manager's validation.
 pub fn docker_request(data: &[u8]) {
     if let Some(spec) = docker::docker_request(data) {
         let _ = manager::check_service(&spec);
     }
 }
 
-/// The arguments of `network create`: what the border accepts can be allocated.
+/// Parses `network create` arguments, and checks that any spec that passes validation can be
+/// allocated.
 pub fn network_create(data: &[u8]) {
     if let Some(Ok(spec)) = cli::network_spec(data)
-        && let Err(sentence) = manager::check_network(&spec)
+        && let Err(reason) = manager::check_network(&spec)
     {
-        assert!(!sentence.is_empty());
+        assert!(!reason.is_empty());
     }
 }
 
-/// An image reference: what it prints means the same, pinned or not, and the credentials are
-/// those of its registry.
+/// Checks that an image reference round-trips, with or without a digest, and selects the
+/// credentials of its own registry.
 pub fn image_reference(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -128,12 +128,12 @@ pub fn image_reference(data: &[u8]) {
     };
     assert_eq!(image.to_string(), text);
     assert!(!image.repository().is_empty() && text.len() < 600);
-    let whole = ImageRef::parse(&image.whole()).expect("what it prints is one");
+    let whole = ImageRef::parse(&image.whole()).expect("a formatted reference parses");
     assert_eq!(whole.whole(), image.whole());
     assert_eq!(whole.registry(), image.registry());
     let digest = format!("sha256:{}", "0".repeat(64));
     let pinned = image.pinned(&digest);
-    let again = ImageRef::parse(&pinned.to_string()).expect("what it prints is one");
+    let again = ImageRef::parse(&pinned.to_string()).expect("a formatted reference parses");
     assert_eq!(again, pinned);
     assert_eq!(again.repository(), image.repository());
     assert_eq!(pinned.pinned(&digest), pinned);

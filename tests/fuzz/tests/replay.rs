@@ -1,5 +1,5 @@
-//! Every target on any toolchain: its seeds, its corpus (each crash that was ever found is in it),
-//! and random changes of both: `SWARM_FUZZ_CASES` of them, or few.
+//! Runs every fuzz target without libFuzzer, on its seeds, its corpus (which includes every past
+//! crash) and random mutations of both. `SWARM_FUZZ_CASES` sets the number of mutations.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use swarm_fuzz::target;
 
-/// Inputs made up for each target: some seconds in a debug build.
+/// Default number of generated inputs per target; takes a few seconds in a debug build.
 const CASES: u32 = 200;
 
 fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
@@ -19,7 +19,7 @@ fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("corpus")
         .join(name);
-    // A target for which nothing was kept has no directory.
+    // A target with an empty corpus has no directory.
     if let Ok(files) = std::fs::read_dir(dir) {
         for file in files {
             let path = file.expect("the corpus can be listed").path();
@@ -30,7 +30,7 @@ fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
     inputs
 }
 
-/// One change of an input: bytes overwritten, taken out, put in, or the end cut off.
+/// Generates one mutation: truncate, delete bytes, insert bytes, flip a bit or overwrite bytes.
 fn change() -> impl Strategy<Value = (u8, prop::sample::Index, Vec<u8>)> {
     let bytes = prop::collection::vec(any::<u8>(), 1..6);
     (0..5u8, any::<prop::sample::Index>(), bytes)
@@ -62,7 +62,7 @@ fn changed(mut input: Vec<u8>, changes: &[(u8, prop::sample::Index, Vec<u8>)]) -
     input
 }
 
-/// Names the input when a target panics on it.
+/// Prints the input's name if a target panics on it.
 struct Named<'a>(&'a str);
 
 impl Drop for Named<'_> {
@@ -89,9 +89,9 @@ fn check(name: &str) {
         6 => known.prop_map(|(input, changes)| changed(input, &changes)),
         1 => prop::collection::vec(any::<u8>(), 0..64),
     ];
-    let asked = std::env::var("SWARM_FUZZ_CASES");
+    let cases = std::env::var("SWARM_FUZZ_CASES");
     let config = Config {
-        cases: asked.map_or(CASES, |asked| asked.parse().expect("a number")),
+        cases: cases.map_or(CASES, |cases| cases.parse().expect("a number")),
         failure_persistence: None,
         ..Config::default()
     };

@@ -1,15 +1,13 @@
-//! What a disk holds of what was written to it, and what it holds after a power cut.
+//! An in-memory disk model that determines which writes survive a power cut.
 //!
-//! Pure but for [`Disk::load`] and [`store`]. Every file and directory has two
-//! contents: what programs see, and what is durable. Writes and changes of size
-//! become durable by fsync or fdatasync of the file; names by fsync of their
-//! directory; nothing else makes anything durable (LazyFS and ALICE model it the same way,
-//! which is stricter than what ext4 or xfs do on a good day).
+//! Pure, except for [`Disk::load`] and [`store`]. Every file and directory has a visible and a
+//! durable version. Data and size become durable only through fsync or fdatasync of the file, and
+//! directory entries only through fsync of the directory. LazyFS and ALICE use the same model,
+//! which is stricter than the usual behaviour of ext4 and xfs.
 //!
-//! At a cut each block of a file holds any one of the versions it had since the last sync,
-//! chosen for each block alone, so writes are lost, kept, reordered and torn; its size is any
-//! that it had, whether or not the data arrived. Of the changes of names any subset remains;
-//! a rename is never half.
+//! After a cut, each block independently holds any version that it had since the last sync, so
+//! writes can be lost, reordered or torn. A file has any size that it had in that time, whether or
+//! not the data was written. Any subset of directory changes survives, but a rename is atomic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -22,21 +20,21 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Inode of the directory that everything is in.
+/// Inode of the root directory.
 pub const ROOT: u64 = 1;
-/// No file is longer: a runaway write is an error, not a full machine.
+/// File size limit in bytes, so that a runaway writer fails instead of exhausting memory.
 const FILE_MAX: usize = 256 << 20;
 
 type Result<T> = std::result::Result<T, Errno>;
 
-/// A disk, its write cache and the dice that decide at a cut.
+/// A disk with its write cache, and the RNG that decides the outcome of a power cut.
 #[derive(Debug)]
 pub struct Disk {
     nodes: BTreeMap<u64, Node>,
     next: u64,
-    /// Changes of names that are not durable, oldest first.
+    /// Directory changes that are not durable yet, oldest first.
     changes: Vec<Change>,
-    dice: StdRng,
+    rng: StdRng,
     lying: bool,
 }
 
@@ -73,11 +71,11 @@ struct Dir {
     durable: Names,
 }
 
-/// One change of names: all of its edits are kept, or none.
+/// An atomic directory change: either all of its edits survive a cut, or none.
 #[derive(Clone, Debug)]
 struct Change(Vec<(u64, OsString, Option<u64>)>);
 
-/// What a file or directory looks like from outside.
+/// The attributes of a file or directory.
 #[derive(Clone, Copy, Debug)]
 pub struct Attributes {
     /// Inode.
@@ -86,11 +84,11 @@ pub struct Attributes {
     pub size: u64,
     /// Permission bits.
     pub mode: u32,
-    /// A directory?
+    /// Whether it is a directory.
     pub directory: bool,
 }
 
-/// What is found on a disk: a file's bytes or a directory's entries, with the permission bits.
+/// The contents of a disk: a file's bytes or a directory's entries, with the permission bits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tree {
     /// A file.
@@ -99,14 +97,14 @@ pub enum Tree {
     Dir(u32, BTreeMap<OsString, Tree>),
 }
 
-/// What becomes of the unsynced part of one file, or of the unsynced names, at a cut.
+/// The effect of a cut on one file's unsynced writes, or on the unsynced directory changes.
 #[derive(Clone, Copy, Debug)]
 enum Fate {
     Lost,
     Kept,
-    /// The first so many changes.
+    /// A prefix of the changes survives.
     Prefix,
-    /// Each block, or each change of names, for itself.
+    /// Each block or directory change survives independently.
     Scattered,
 }
 
@@ -119,16 +117,16 @@ const FATES: [Fate; 5] = [
 ];
 
 impl Disk {
-    /// What is in `dir`, all of it durable. A `lying` disk answers syncs and does nothing.
+    /// Loads the contents of `dir` as durable. A `lying` disk acknowledges syncs but ignores them.
     ///
     /// # Errors
-    /// The directory cannot be read.
+    /// Fails if the directory cannot be read.
     pub fn load(dir: &Path, seed: u64, lying: bool) -> io::Result<Self> {
         let mut disk = Self {
             nodes: BTreeMap::new(),
             next: ROOT,
             changes: Vec::new(),
-            dice: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             lying,
         };
         disk.adopt(load(dir)?);
@@ -165,7 +163,7 @@ impl Disk {
         inode
     }
 
-    /// How many writes and changes of names a cut would put at stake.
+    /// Returns the number of unsynced writes and directory changes.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         let files = self.nodes.values().map(|node| match &node.kind {
@@ -200,10 +198,10 @@ impl Disk {
         }
     }
 
-    /// Looks at an inode.
+    /// Returns an inode's attributes.
     ///
     /// # Errors
-    /// There is none of that number.
+    /// Fails if the inode does not exist.
     pub fn attributes(&self, inode: u64) -> Result<Attributes> {
         let node = self.node(inode)?;
         let (size, directory) = match &node.kind {
@@ -218,19 +216,19 @@ impl Disk {
         })
     }
 
-    /// The inode of a name.
+    /// Looks up a name in a directory.
     ///
     /// # Errors
-    /// There is no such name, or no such directory.
+    /// Fails if the name or the directory does not exist.
     pub fn lookup(&self, parent: u64, name: &OsStr) -> Result<u64> {
         let entry = self.dir(parent)?.now.get(name);
         entry.copied().ok_or(Errno::ENOENT)
     }
 
-    /// The entries of a directory.
+    /// Lists the entries of a directory.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if the inode is not a directory.
     pub fn list(&self, inode: u64) -> Result<Vec<(OsString, Attributes)>> {
         let names = self.dir(inode)?.now.iter();
         names
@@ -238,10 +236,10 @@ impl Disk {
             .collect()
     }
 
-    /// Makes a file or a directory.
+    /// Creates a file or a directory.
     ///
     /// # Errors
-    /// The name is taken, or the parent is no directory.
+    /// Fails if the name exists or the parent is not a directory.
     pub fn make(&mut self, parent: u64, name: &OsStr, mode: u32, directory: bool) -> Result<u64> {
         if self.dir(parent)?.now.contains_key(name) {
             return Err(Errno::EEXIST);
@@ -262,10 +260,10 @@ impl Disk {
         Ok(inode)
     }
 
-    /// Removes a name. What it meant stays for those who have it open.
+    /// Unlinks a name. The inode remains, for processes that have it open.
     ///
     /// # Errors
-    /// There is no such name, it is of the other kind, or a directory that is not empty.
+    /// Fails if the name does not exist, has the wrong file type, or is a non-empty directory.
     pub fn remove(&mut self, parent: u64, name: &OsStr, directory: bool) -> Result<()> {
         let inode = self.lookup(parent, name)?;
         match (&self.node(inode)?.kind, directory) {
@@ -277,10 +275,10 @@ impl Disk {
         self.change(vec![(parent, name.to_owned(), None)])
     }
 
-    /// Gives an inode another name; what had that name loses it.
+    /// Renames an entry, replacing any existing target.
     ///
     /// # Errors
-    /// There is nothing of the old name.
+    /// Fails if the source does not exist or the target is a non-empty directory.
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr)) -> Result<()> {
         let inode = self.lookup(from.0, from.1)?;
         if from == to {
@@ -306,30 +304,30 @@ impl Disk {
         Ok(())
     }
 
-    /// Sets permission bits. They are durable at once: nothing here depends on them.
+    /// Sets permission bits. They are durable immediately, because no test depends on them.
     ///
     /// # Errors
-    /// There is no such inode.
+    /// Fails if the inode does not exist.
     pub fn set_mode(&mut self, inode: u64, mode: u32) -> Result<()> {
         let node = self.nodes.get_mut(&inode).ok_or(Errno::ENOENT)?;
         node.mode = mode & 0o7777;
         Ok(())
     }
 
-    /// Reads from a file, less at its end.
+    /// Reads up to `size` bytes from a file.
     ///
     /// # Errors
-    /// It is none.
+    /// Fails if the inode is not a file.
     pub fn read(&mut self, inode: u64, at: u64, size: usize) -> Result<&[u8]> {
         let data = &self.file(inode)?.now;
         let from = usize::try_from(at).unwrap_or(usize::MAX).min(data.len());
         Ok(&data[from..data.len().min(from + size)])
     }
 
-    /// Writes to a file, and extends it if need be.
+    /// Writes to a file, extending it if necessary.
     ///
     /// # Errors
-    /// It is none, or would be too long.
+    /// Fails if the inode is not a file, or the file would exceed the size limit.
     pub fn write(&mut self, inode: u64, at: u64, data: &[u8]) -> Result<()> {
         let at = length(at + data.len() as u64)? - data.len();
         self.pending(
@@ -341,10 +339,10 @@ impl Disk {
         )
     }
 
-    /// Cuts a file off, or extends it with zeros.
+    /// Truncates a file, or extends it with zeros.
     ///
     /// # Errors
-    /// It is none, or would be too long.
+    /// Fails if the inode is not a file, or the file would exceed the size limit.
     pub fn resize(&mut self, inode: u64, size: u64) -> Result<()> {
         self.pending(inode, Op::Resize(length(size)?))
     }
@@ -356,10 +354,10 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes a file's data and size durable, or a directory's names.
+    /// Makes a file's data and size durable, or a directory's entries.
     ///
     /// # Errors
-    /// There is no such inode.
+    /// Fails if the inode does not exist.
     pub fn sync(&mut self, inode: u64) -> Result<()> {
         let lying = self.lying;
         if let Kind::File(_) = self.node(inode)?.kind {
@@ -375,8 +373,8 @@ impl Disk {
         Ok(())
     }
 
-    /// A change that touches several directories is durable as a whole, and so is
-    /// everything that was done before to the directories it touches.
+    /// Makes a directory's changes durable. A change that spans several directories is atomic, so
+    /// the pending changes of those directories become durable too.
     fn sync_names(&mut self, inode: u64) {
         let mut touched = BTreeSet::from([inode]);
         loop {
@@ -405,32 +403,32 @@ impl Disk {
         }
     }
 
-    /// The power is cut: what the disk holds now.
+    /// Cuts the power and returns the surviving contents.
     #[must_use]
     pub fn cut(mut self) -> Tree {
-        let fate = *FATES.choose(&mut self.dice).expect("there are some");
+        let fate = *FATES.choose(&mut self.rng).expect("the list is not empty");
         let changes = std::mem::take(&mut self.changes);
-        let first = self.dice.random_range(0..=changes.len());
-        let keep = self.dice.random_range(0.1..0.9);
+        let first = self.rng.random_range(0..=changes.len());
+        let keep = self.rng.random_range(0.1..0.9);
         for (number, change) in changes.into_iter().enumerate() {
             let kept = match fate {
                 Fate::Lost => false,
                 Fate::Kept => true,
                 Fate::Prefix => number < first,
-                Fate::Scattered => self.dice.random_bool(keep),
+                Fate::Scattered => self.rng.random_bool(keep),
             };
             if kept {
                 self.keep(change);
             }
         }
-        // Mostly one fate for the whole disk, so that files that depend on each other differ.
-        let fate = *FATES.choose(&mut self.dice).expect("there are some");
-        let mixed = self.dice.random_bool(0.3);
-        let mut dice = self.dice.clone();
+        // Usually all files share one fate. Otherwise each draws its own, so related files diverge.
+        let fate = *FATES.choose(&mut self.rng).expect("the list is not empty");
+        let mixed = self.rng.random_bool(0.3);
+        let mut rng = self.rng.clone();
         for node in self.nodes.values_mut() {
             if let Kind::File(file) = &mut node.kind {
-                let own = *FATES.choose(&mut dice).expect("there are some");
-                file.durable = file.settle(if mixed { own } else { fate }, &mut dice);
+                let own = *FATES.choose(&mut rng).expect("the list is not empty");
+                file.durable = file.settle(if mixed { own } else { fate }, &mut rng);
             }
         }
         self.tree(ROOT)
@@ -479,13 +477,13 @@ impl Op {
 }
 
 impl File {
-    /// What remains of a file.
-    fn settle(&self, fate: Fate, dice: &mut StdRng) -> Vec<u8> {
+    /// Returns the file's contents after a cut.
+    fn settle(&self, fate: Fate, rng: &mut StdRng) -> Vec<u8> {
         let take = match fate {
             Fate::Lost => 0,
             Fate::Kept => self.pending.len(),
-            Fate::Prefix => dice.random_range(0..=self.pending.len()),
-            Fate::Scattered => return self.scatter(dice),
+            Fate::Prefix => rng.random_range(0..=self.pending.len()),
+            Fate::Scattered => return self.scatter(rng),
         };
         let mut content = self.durable.clone();
         for op in &self.pending[..take] {
@@ -494,11 +492,11 @@ impl File {
         content
     }
 
-    /// Each block for itself. Cutting a file off is one step of a journal: what was written
-    /// after it is not there without it.
-    fn scatter(&self, dice: &mut StdRng) -> Vec<u8> {
-        let block = *[512, 4096].choose(dice).expect("there are some");
-        let newest = dice.random_range(0.0..1.0);
+    /// Picks a version for each block independently. Truncation is journaled, so later writes
+    /// survive only if the truncation does.
+    fn scatter(&self, rng: &mut StdRng) -> Vec<u8> {
+        let block = *[512, 4096].choose(rng).expect("the list is not empty");
+        let newest = rng.random_range(0.0..1.0);
         let mut sizes = vec![self.durable.len()];
         let mut cuts = vec![0];
         for (number, op) in self.pending.iter().enumerate() {
@@ -513,7 +511,7 @@ impl File {
                 }
             });
         }
-        let epoch = dice.random_range(0..cuts.len());
+        let epoch = rng.random_range(0..cuts.len());
         let floor = cuts[epoch];
         let end = cuts
             .get(epoch + 1)
@@ -534,10 +532,10 @@ impl File {
             }
         }
         for (touched, writes) in touching {
-            let kept = if dice.random_bool(newest) {
+            let kept = if rng.random_bool(newest) {
                 writes.len()
             } else {
-                dice.random_range(0..=writes.len())
+                rng.random_range(0..=writes.len())
             };
             let (from, to) = (touched * block, (touched + 1) * block);
             for number in &writes[..kept] {
@@ -551,7 +549,7 @@ impl File {
                 content[start..stop].copy_from_slice(&data[start - at..stop - at]);
             }
         }
-        let size = *sizes[floor..=end].choose(dice).expect("there is one");
+        let size = *sizes[floor..=end].choose(rng).expect("the range is not empty");
         content.resize(size, 0);
         content
     }
@@ -571,10 +569,10 @@ fn load(path: &Path) -> io::Result<Tree> {
     Ok(Tree::Dir(mode, entries))
 }
 
-/// Makes `path` hold exactly what is in `tree`.
+/// Replaces the contents of `path` with `tree`.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if `path` cannot be written.
 pub fn store(tree: &Tree, path: &Path) -> io::Result<()> {
     match tree {
         Tree::File(mode, data) => {

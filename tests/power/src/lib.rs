@@ -1,8 +1,8 @@
-//! Power cuts against the files that a node keeps: a disk that forgets what was not synced.
+//! Power-cut tests for a node's persistent files, on a disk that loses unsynced writes.
 //!
-//! [`disk`] is the model and decides, by dice, what a cut leaves; [`mount`] shows it to
-//! the kernel as a file system; [`member`] is the process on top of it that the power is
-//! taken from; [`run`] cuts, starts again and compares. Test code: nothing of it is shipped.
+//! [`disk`] models what survives a cut; [`mount`] exposes the model through FUSE; [`member`] is the
+//! child process under test; [`run`] cuts the power, restarts the child and checks the result.
+//! This is test code and is not shipped.
 
 pub mod disk;
 pub mod member;

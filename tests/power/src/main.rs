@@ -1,32 +1,32 @@
-//! Cuts the power as often as it is told, and says what it saw: `tests/powercut --help`.
+//! Runs a given number of power cuts and prints statistics. See `tests/powercut --help`.
 
 use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
-use swarm_powercut::run::{Control, Kind, Run, Seen};
+use swarm_powercut::run::{Control, Kind, Run, Stats};
 
 /// Power cuts against a manager's log and snapshots, the agent's store and the key file.
 #[derive(Debug, Parser)]
 #[command(name = "tests/powercut")]
 struct Args {
-    /// How often the power is cut.
+    /// Number of power cuts.
     #[arg(long, default_value_t = 200)]
     cuts: u32,
-    /// What to replay; another one each time if it is not given.
+    /// Seed to replay; random by default.
     #[arg(long)]
     seed: Option<u64>,
-    /// Only this.
+    /// Test only this component.
     #[arg(long)]
     only: Option<Only>,
-    /// The disk answers syncs and does nothing. The run must fail; it passes when it does.
+    /// Negative control: the disk ignores syncs. Passes if data loss is detected.
     #[arg(long)]
     lying_disk: bool,
-    /// The code leaves out its syncs. The run must fail; it passes when it does.
+    /// Negative control: the code under test skips its syncs. Passes if data loss is detected.
     #[arg(long, conflicts_with = "lying_disk")]
     unsynced: bool,
-    /// Keep the directory of a failure.
+    /// Keep the working directory after a failure.
     #[arg(long)]
     keep: bool,
     #[command(subcommand)]
@@ -44,12 +44,12 @@ enum Only {
 
 #[derive(Debug, Subcommand)]
 enum Role {
-    /// The process that the power is taken from.
+    /// Run as the child process under test.
     #[command(hide = true)]
     Child,
 }
 
-/// Of a hundred cuts.
+/// Percentage of the cuts that each component gets.
 const SHARES: [(Kind, u32); 5] = [
     (Kind::One, 40),
     (Kind::Three, 25),
@@ -97,10 +97,10 @@ fn cut(args: &Args) -> Result<()> {
         Some(Only::Database) => vec![(Kind::Database, args.cuts)],
     };
     let begun = Instant::now();
-    let mut all = Seen::default();
+    let mut all = Stats::default();
     for (kind, cuts) in parts {
         if kind == Kind::Keys && control == Some(Control::UnsyncedCode) {
-            // The switch is not in its code.
+            // The key store has no switch for skipping syncs.
             continue;
         }
         let part = Run {
@@ -108,18 +108,18 @@ fn cut(args: &Args) -> Result<()> {
             ..run.clone()
         };
         let begun = Instant::now();
-        match part.of(kind) {
-            Ok(seen) if control.is_some() => {
+        match part.execute(kind) {
+            Ok(stats) if control.is_some() => {
                 bail!(
-                    "{kind:?}: nothing is synced, and nothing was lost, in {} cuts",
-                    seen.cuts
+                    "{kind:?}: syncs are disabled, but no data loss was detected in {} cuts",
+                    stats.cuts
                 )
             }
-            Err(error) if control.is_some() => println!("{kind:?}: found out: {error:#}"),
+            Err(error) if control.is_some() => println!("{kind:?}: loss detected: {error:#}"),
             Err(error) => return Err(error),
-            Ok(seen) => {
-                println!("{kind:?}: {} in {:.1?}", describe(seen), begun.elapsed());
-                all = all.and(seen);
+            Ok(stats) => {
+                println!("{kind:?}: {} in {:.1?}", describe(stats), begun.elapsed());
+                all = all.merge(stats);
             }
         }
     }
@@ -130,9 +130,9 @@ fn cut(args: &Args) -> Result<()> {
     Ok(())
 }
 
-fn describe(seen: Seen) -> String {
+fn describe(stats: Stats) -> String {
     format!(
-        "{} cuts ({} while starting), {} unsynced writes at stake, {} acknowledgements kept",
-        seen.cuts, seen.while_starting, seen.unsynced, seen.acknowledged
+        "{} cuts ({} while starting), {} unsynced writes, {} acknowledgements verified",
+        stats.cuts, stats.while_starting, stats.unsynced, stats.acknowledged
     )
 }

@@ -1,7 +1,8 @@
-//! The process that the power is taken from: a raft member, an agent's store, or a key store.
+//! The child process under test: a Raft member, an agent's store, a key store or a database.
 //!
-//! It gets its job as one line of JSON, then commands, a line each; says what it does in lines on
-//! stdout, an acknowledgement only after the real code has given it. It is killed, never stopped.
+//! It reads its job from stdin as one line of JSON, followed by one command per line. It reports on
+//! stdout, and prints an acknowledgement only after the real code has returned it. It is always
+//! killed, never shut down cleanly.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -29,21 +30,21 @@ use tokio::io::{AsyncBufReadExt as _, BufReader, Lines, Stdin};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// The name of every group.
+/// The cluster ID of every Raft group.
 pub const CLUSTER: &str = "c1";
-/// Commits of the agent's store that are under way at once.
+/// Number of concurrent commits to the agent's store.
 pub const AGENT_PIPELINE: u64 = 3;
 
-/// What a child process is told.
+/// The configuration of a child process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
-    /// What it does.
+pub struct ChildConfig {
+    /// The workload to run.
     pub job: Job,
-    /// Its code leaves out all syncs, for the control: the run has to fail.
+    /// Whether to skip all syncs, as a negative control that must fail.
     pub unsynced: bool,
 }
 
-/// What a child process does.
+/// The workload of a child process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
     /// A member of a raft group.
@@ -52,7 +53,7 @@ pub enum Job {
     Agent(PathBuf),
     /// A key store in this data directory.
     Keys(PathBuf, Pems),
-    /// A database in this directory, with more between two syncs than it keeps apart by itself.
+    /// A database in this directory, with large amounts of data written between syncs.
     Database(PathBuf),
 }
 
@@ -80,32 +81,32 @@ impl Pems {
 /// One member of a raft group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RaftJob {
-    /// Its directory; nobody else's.
+    /// The member's private directory.
     pub dir: PathBuf,
-    /// Where it listens.
+    /// The listen address.
     pub addr: String,
-    /// Who it is.
+    /// The member's certificate and key.
     pub pems: Pems,
-    /// Its data key.
+    /// The data encryption key.
     pub data_key: [u8; 32],
-    /// Whom it joins; none: it makes the group.
+    /// Address of the member to join; `None` bootstraps the group.
     pub remote: Option<String>,
-    /// It was a member before the power went: an empty directory is a loss.
+    /// Whether it was a member before the cut, so that an empty directory means data loss.
     pub must_exist: bool,
 }
 
-fn say(line: &str) {
+fn report(line: &str) {
     let mut out = std::io::stdout().lock();
-    // The parent is gone: so is the run.
+    // The parent has exited, so the run is over.
     if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
         std::process::exit(1);
     }
 }
 
-/// Does the job that stdin names until it is killed.
+/// Reads a job from stdin and runs it until the process is killed.
 ///
 /// # Errors
-/// The job cannot be read. What goes wrong with it is said on stdout.
+/// Fails if the job cannot be read or an operation fails. A failed start is reported on stdout.
 pub fn run() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -113,12 +114,12 @@ pub fn run() -> Result<()> {
         .build()?;
     let done = runtime.block_on(async {
         let mut lines = BufReader::new(tokio::io::stdin()).lines();
-        let order = lines.next_line().await?.context("no order")?;
-        let order: Order = serde_json::from_str(&order)?;
-        if order.unsynced {
+        let config = lines.next_line().await?.context("no job on stdin")?;
+        let config: ChildConfig = serde_json::from_str(&config)?;
+        if config.unsynced {
             swarm_disk::leave_out_syncs();
         }
-        match order.job {
+        match config.job {
             Job::Raft(job) => raft(job, lines).await,
             Job::Agent(dir) => agent(dir).await,
             Job::Keys(dir, pems) => keys(dir, &pems),
@@ -136,14 +137,14 @@ fn manager(id: &str) -> swarm_proto::v1::Node {
     made
 }
 
-/// Write `number` of a run: a network of that number, in entries of all sizes.
+/// Builds write `number`, which creates a network. Padding varies the size of the log entry.
 fn write(number: u64) -> Transaction {
     let (id, name) = (format!("net{number}"), format!("network-{number}"));
-    // Room for a million.
+    // Yields a million distinct subnets.
     let (high, middle, low) = (number >> 12 & 255, number >> 4 & 255, (number & 15) << 4);
     let subnet = format!("10.{high}.{middle}.{low}/28");
     let padding = match number % 23 {
-        // Many keys of the log, and several segments of its database.
+        // Spans many keys of the log, and several segments of its database.
         7 => 900 << 10,
         3 | 12 => 20_000,
         1 | 9 | 17 => 3_000,
@@ -172,7 +173,7 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
     };
     let exists = RaftNode::exists(&SystemDisk, &job.dir);
     if job.must_exist && !exists {
-        say("refused: it was a member, and its directory is empty");
+        report("refused: it was a member, and its directory is empty");
         return Ok(());
     }
     let starting = async {
@@ -189,7 +190,7 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
     let member = match starting.await {
         Ok(member) => member,
         Err(error) => {
-            say(&format!("refused: {:#}", anyhow::Error::new(error)));
+            report(&format!("refused: {:#}", anyhow::Error::new(error)));
             return Ok(());
         }
     };
@@ -201,14 +202,14 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
         loop {
             let now = leadership.borrow_and_update().clone();
             if now.is_leader {
-                say(&format!("leads {}", now.term));
+                report(&format!("leads {}", now.term));
             }
             if leadership.changed().await.is_err() {
                 return;
             }
         }
     });
-    say("up");
+    report("up");
     let (running, _) = watch::channel(false);
     let mut load = JoinSet::new();
     while let Some(command) = commands.next_line().await? {
@@ -216,11 +217,11 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
         match command {
             "joined" => {
                 member.joined().await?;
-                say("joined");
+                report("joined");
             }
             "enroll" => {
                 propose(&member, transaction([create(manager(argument))])).await?;
-                say("enrolled");
+                report("enrolled");
             }
             "load" => {
                 let (from, workers) = argument.split_once(' ').context("load FROM WORKERS")?;
@@ -234,11 +235,11 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
             "pause" => {
                 running.send_replace(false);
                 while load.join_next().await.is_some() {}
-                say("paused");
+                report("paused");
             }
             "barrier" => {
                 let index = propose(&member, transaction([])).await?;
-                say(&format!("barrier {index}"));
+                report(&format!("barrier {index}"));
             }
             "state" => {
                 let state = member.store().wait_for(argument.parse()?).await;
@@ -246,7 +247,7 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
                     .networks()
                     .filter_map(|network| network.id.strip_prefix("net").map(str::to_owned))
                     .collect();
-                say(&format!(
+                report(&format!(
                     "state {} {} {}",
                     state.index(),
                     hex::encode(Sha256::digest(state.encode())),
@@ -259,16 +260,16 @@ async fn raft(job: RaftJob, mut commands: Lines<BufReader<Stdin>>) -> Result<()>
     Ok(())
 }
 
-/// Proposes until it is done; doing it twice does no harm.
+/// Retries a proposal until it commits. The transaction must be safe to apply twice.
 async fn propose(member: &RaftNode, what: Transaction) -> Result<u64> {
     let mut leadership = member.leadership();
     loop {
         match member.propose(what.clone()).await {
             Ok(index) => return Ok(index),
             Err(ProposeError::NoLeader(_) | ProposeError::Unknown(_)) => {
-                // Whoever leads may not be known yet, or known and dead.
-                let news = leadership.changed();
-                let _ = tokio::time::timeout(Duration::from_millis(20), news).await;
+                // The leader may be unknown, or known but dead.
+                let changed = leadership.changed();
+                let _ = tokio::time::timeout(Duration::from_millis(20), changed).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -280,14 +281,14 @@ async fn write_on(member: Arc<RaftNode>, next: Arc<AtomicU64>, going: watch::Rec
     while *going.borrow() {
         let number = next.fetch_add(1, Ordering::Relaxed);
         match member.propose(write(number)).await {
-            Ok(_) => say(&format!("ack {number}")),
+            Ok(_) => report(&format!("ack {number}")),
             Err(ProposeError::Stopping) => return,
             Err(ProposeError::NoLeader(_) | ProposeError::Unknown(_)) => {
-                let news = leadership.changed();
-                let _ = tokio::time::timeout(Duration::from_millis(20), news).await;
+                let changed = leadership.changed();
+                let _ = tokio::time::timeout(Duration::from_millis(20), changed).await;
             }
             Err(error) => {
-                say(&format!("failed: write {number}: {error}"));
+                report(&format!("failed: write {number}: {error}"));
                 return;
             }
         }
@@ -316,7 +317,7 @@ fn task(number: u64) -> Arc<Task> {
     })
 }
 
-/// Tasks assigned at once.
+/// Number of tasks assigned at any time.
 const ASSIGNED: u64 = 3;
 
 fn held(number: u64) -> Held {
@@ -362,7 +363,7 @@ fn started() -> TaskRecord {
     }
 }
 
-/// Commit `number` of the agent's store.
+/// Builds commit `number` of the agent's store.
 fn batch(number: u64) -> WriteBatch {
     let mut batch = WriteBatch::default();
     batch.assignments(&held(number - 1), &held(number));
@@ -374,7 +375,7 @@ fn batch(number: u64) -> WriteBatch {
     batch
 }
 
-/// What is there after commit `number`.
+/// Returns the expected state after commit `number`.
 fn expected(number: u64) -> LocalState {
     let mut state = LocalState::default();
     if number == 0 {
@@ -398,16 +399,16 @@ async fn agent(dir: PathBuf) -> Result<()> {
     let (store, state) = match LocalStore::open(&SystemDisk, Threads::Own, &dir).await {
         Ok(opened) => opened,
         Err(error) => {
-            say(&format!("refused: {error}"));
+            report(&format!("refused: {error}"));
             return Ok(());
         }
     };
     let mut number = state.held.revision;
     if state == expected(number) {
-        say(&format!("found {number}"));
+        report(&format!("found {number}"));
     } else {
         let tasks: Vec<_> = state.tasks.keys().collect();
-        say(&format!("refused: half of commit {number}: {tasks:?}"));
+        report(&format!("refused: partially applied commit {number}: {tasks:?}"));
         return Ok(());
     }
     loop {
@@ -415,7 +416,7 @@ async fn agent(dir: PathBuf) -> Result<()> {
         for result in futures::future::join_all(commits).await {
             result?;
             number += 1;
-            say(&format!("ack {number}"));
+            report(&format!("ack {number}"));
         }
     }
 }
@@ -430,17 +431,17 @@ fn keys(dir: PathBuf, pems: &Pems) -> Result<()> {
             let same =
                 stored.material.chain_pem.replace("\r\n", "\n") == pems.chain.replace("\r\n", "\n");
             if !whole || !same {
-                say("refused: half of a key file");
+                report("refused: partially written key file");
                 return Ok(());
             }
             u64::from_le_bytes(number.try_into()?)
         }
         Err(error) => {
-            say(&format!("refused: {error}"));
+            report(&format!("refused: {error}"));
             return Ok(());
         }
     };
-    say(&format!("found {number}"));
+    report(&format!("found {number}"));
     loop {
         number += 1;
         let mut key = [number.to_le_bytes()[0]; 32];
@@ -449,7 +450,7 @@ fn keys(dir: PathBuf, pems: &Pems) -> Result<()> {
             material: pems.material(),
             data_key: DataKey::from_bytes(key),
         })?;
-        say(&format!("ack {number}"));
+        report(&format!("ack {number}"));
     }
 }
 
@@ -464,7 +465,7 @@ async fn database(dir: &Path) -> Result<()> {
     let (tree, db) = match tree {
         Ok(opened) => opened,
         Err(error) => {
-            say(&format!("refused: {error}"));
+            report(&format!("refused: {error}"));
             return Ok(());
         }
     };
@@ -473,7 +474,7 @@ async fn database(dir: &Path) -> Result<()> {
         let value = match tree.get(&key.to_be_bytes()) {
             Ok(value) => value,
             Err(error) => {
-                say(&format!("refused: key {key}: {error}"));
+                report(&format!("refused: key {key}: {error}"));
                 return Ok(());
             }
         };
@@ -482,10 +483,10 @@ async fn database(dir: &Path) -> Result<()> {
     }
     let oldest = rounds.first().copied().unwrap_or(0);
     if rounds.last().is_some_and(|newest| *newest > oldest + 1) {
-        say(&format!("refused: keys of rounds {rounds:?} side by side"));
+        report(&format!("refused: keys are from non-adjacent rounds {rounds:?}"));
         return Ok(());
     }
-    say(&format!("found {oldest}"));
+    report(&format!("found {oldest}"));
     for round in oldest + 1.. {
         for key in 0..KEYS {
             let mut value = vec![0; VALUE];
@@ -493,7 +494,7 @@ async fn database(dir: &Path) -> Result<()> {
             tree.put(&key.to_be_bytes(), value)?;
         }
         db.sync().await?;
-        say(&format!("ack {round}"));
+        report(&format!("ack {round}"));
     }
     Ok(())
 }

@@ -1,9 +1,8 @@
-//! The disk as a file system of the kernel's, through /dev/fuse, and the switch of its power.
+//! Exposes the disk model as a FUSE file system, with a power switch.
 //!
-//! fuser speaks the kernel's protocol and mounts by itself: as root neither libfuse nor
-//! fusermount is needed. The power goes at a set number of writes, syncs and changes of names,
-//! before or after that one; from then on everything fails, and the directory below holds what
-//! the disk held.
+//! fuser implements the protocol and mounts directly, so root needs neither libfuse nor fusermount.
+//! The power is cut just before or after a chosen step (a write, sync or directory change). All
+//! later operations fail, and the surviving contents are written to the backing directory.
 
 use std::ffi::OsStr;
 use std::io::ErrorKind;
@@ -21,8 +20,8 @@ use fuser::{
 
 use crate::disk::{Attributes, Disk, ROOT, Tree, store};
 
-/// The kernel may remember names and attributes: nobody changes them but through it.
-const REMEMBERED: Duration = Duration::from_secs(3600);
+/// TTL of the kernel's entry and attribute caches. All changes go through the kernel anyway.
+const CACHE_TTL: Duration = Duration::from_secs(3600);
 
 /// A mounted disk.
 #[derive(Debug)]
@@ -36,30 +35,30 @@ pub struct Mounted {
 #[derive(Debug)]
 struct Power {
     state: Mutex<State>,
-    gone: Condvar,
+    power_lost: Condvar,
 }
 
 #[derive(Debug)]
 enum State {
     On {
         disk: Box<Disk>,
-        /// Steps until the power goes by itself.
+        /// Steps remaining until the scheduled cut.
         left: Option<u64>,
-        /// It goes after the last step, not before.
+        /// Whether the cut happens after the last step instead of before it.
         after: bool,
     },
     Off {
         left: Tree,
-        /// Writes that were at stake.
+        /// Number of unsynced writes at the time of the cut.
         unsynced: usize,
     },
-    /// Only while it is being switched off.
+    /// A placeholder during the transition from `On` to `Off`.
     Switching,
 }
 
 impl Power {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic on a FUSE thread has failed the run already.
+        // A panic on a FUSE thread has already failed the run.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -71,18 +70,18 @@ impl Power {
             },
             off => off,
         };
-        self.gone.notify_all();
+        self.power_lost.notify_all();
     }
 
-    /// Looks at the disk.
-    fn look<T>(&self, what: impl FnOnce(&mut Disk) -> nix::Result<T>) -> Result<T, Errno> {
+    /// Runs a read-only operation, which does not count as a step.
+    fn inspect<T>(&self, what: impl FnOnce(&mut Disk) -> nix::Result<T>) -> Result<T, Errno> {
         match &mut *self.lock() {
             State::On { disk, .. } => what(disk).map_err(errno),
             _ => Err(Errno::EIO),
         }
     }
 
-    /// Does something to the disk: one step.
+    /// Runs a modifying operation, which counts as one step.
     fn step<T>(&self, what: impl FnOnce(&mut Disk) -> nix::Result<T>) -> Result<T, Errno> {
         let mut state = self.lock();
         let State::On { disk, left, after } = &mut *state else {
@@ -100,7 +99,7 @@ impl Power {
             return what(disk).map_err(errno);
         }
         if *after {
-            // Whoever asked never hears of it.
+            // The operation takes effect, but the caller gets EIO.
             let _ = what(disk);
         }
         self.off(&mut state);
@@ -109,10 +108,10 @@ impl Power {
 }
 
 impl Mounted {
-    /// Mounts what is in `below` at `at`; `seed` decides what a cut leaves.
+    /// Mounts the contents of `below` at `at`. `seed` determines what survives a cut.
     ///
     /// # Errors
-    /// There is no /dev/fuse, no right to mount, or no such directory.
+    /// Fails if /dev/fuse or a directory is missing, or mounting is not permitted.
     pub fn new(below: &Path, at: &Path, seed: u64, lying: bool) -> Result<Self> {
         ensure!(
             Path::new("/dev/fuse").exists(),
@@ -126,14 +125,14 @@ impl Mounted {
                 left: None,
                 after: false,
             }),
-            gone: Condvar::new(),
+            power_lost: Condvar::new(),
         });
         let mut config = Config::default();
         config.mount_options = vec![
             MountOption::FSName("swarm-powercut".to_owned()),
             MountOption::DefaultPermissions,
         ];
-        let session = fuser::spawn_mount(Shown(power.clone()), at, &config)
+        let session = fuser::spawn_mount(FuseDisk(power.clone()), at, &config)
             .with_context(|| format!("mounting at {} (root only)", at.display()))?;
         Ok(Self {
             below: below.to_owned(),
@@ -143,14 +142,14 @@ impl Mounted {
         })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
     }
 
-    /// The power goes at the `steps`-th write, sync or change of names from now on:
-    /// `after` it is done (and never answered), or instead of it.
+    /// Schedules a cut at the `steps`-th write, sync or directory change from now. With `after`,
+    /// that step takes effect but is not acknowledged.
     pub fn cut_at(&self, steps: u64, after: bool) {
         if let State::On {
             left, after: when, ..
@@ -160,32 +159,32 @@ impl Mounted {
         }
     }
 
-    /// The power goes now, if it has not gone yet.
+    /// Cuts the power now, if it is still on.
     pub fn cut(&self) {
         self.power.off(&mut self.power.lock());
     }
 
-    /// Waits until the power has gone; false when it takes longer than `patience`.
+    /// Waits for the cut. Returns false on timeout.
     #[must_use]
-    pub fn wait_cut(&self, patience: Duration) -> bool {
+    pub fn wait_cut(&self, timeout: Duration) -> bool {
         let on = |state: &mut State| matches!(state, State::On { .. });
         let waited = self
             .power
-            .gone
-            .wait_timeout_while(self.power.lock(), patience, on);
+            .power_lost
+            .wait_timeout_while(self.power.lock(), timeout, on);
         !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
     }
 
-    /// Unmounts after a cut, which is made if there was none: the directory below holds what
-    /// the disk held. Returns how many writes were at stake. Whoever used it must be dead.
+    /// Cuts the power if it is still on, unmounts, and writes the surviving contents to the backing
+    /// directory. Returns the number of unsynced writes. The child process must be dead.
     ///
     /// # Errors
-    /// Somebody still uses it, or the directory cannot be written.
+    /// Fails if the mount is busy or the directory cannot be written.
     pub fn settle(mut self) -> Result<usize> {
         self.cut();
         if let Some(session) = self.session.take() {
             match session.umount_and_join() {
-                // It was reading the kernel's last request when the kernel unmounted.
+                // The FUSE thread was reading a request when the kernel unmounted.
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 ended => {
                     ended.with_context(|| format!("unmounting {}", self.at.display()))?;
@@ -205,10 +204,10 @@ impl Mounted {
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // Nobody waits for answers any more, so that unmounting cannot hang.
+        // Cut first, so that all requests fail immediately and unmounting cannot hang.
         self.cut();
         if self.session.take().is_some() {
-            // Already gone is as good.
+            // The mount may already be gone.
             let _ = nix::mount::umount2(&self.at, nix::mount::MntFlags::MNT_DETACH);
         }
     }
@@ -218,9 +217,9 @@ fn errno(error: nix::errno::Errno) -> Errno {
     Errno::from_i32(error as i32)
 }
 
-/// The file system that the kernel sees.
+/// The FUSE adapter for the disk.
 #[derive(Debug)]
-struct Shown(Arc<Power>);
+struct FuseDisk(Arc<Power>);
 
 fn attr(attributes: &Attributes) -> FileAttr {
     let time = SystemTime::UNIX_EPOCH;
@@ -260,14 +259,14 @@ fn empty(done: Result<(), Errno>, reply: ReplyEmpty) {
 
 fn entry(made: Result<Attributes, Errno>, reply: ReplyEntry) {
     match made {
-        Ok(found) => reply.entry(&REMEMBERED, &attr(&found), Generation(0)),
+        Ok(found) => reply.entry(&CACHE_TTL, &attr(&found), Generation(0)),
         Err(error) => reply.error(error),
     }
 }
 
-impl Filesystem for Shown {
+impl Filesystem for FuseDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let found = self.0.look(|disk| {
+        let found = self.0.inspect(|disk| {
             let inode = disk.lookup(parent.0, name)?;
             disk.attributes(inode)
         });
@@ -275,8 +274,8 @@ impl Filesystem for Shown {
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        match self.0.look(|disk| disk.attributes(ino.0)) {
-            Ok(found) => reply.attr(&REMEMBERED, &attr(&found)),
+        match self.0.inspect(|disk| disk.attributes(ino.0)) {
+            Ok(found) => reply.attr(&CACHE_TTL, &attr(&found)),
             Err(error) => reply.error(error),
         }
     }
@@ -309,7 +308,7 @@ impl Filesystem for Shown {
             disk.attributes(ino.0)
         });
         match done {
-            Ok(now) => reply.attr(&REMEMBERED, &attr(&now)),
+            Ok(now) => reply.attr(&CACHE_TTL, &attr(&now)),
             Err(error) => reply.error(error),
         }
     }
@@ -346,7 +345,7 @@ impl Filesystem for Shown {
         });
         match made {
             Ok(made) => reply.created(
-                &REMEMBERED,
+                &CACHE_TTL,
                 &attr(&made),
                 Generation(0),
                 FileHandle(0),
@@ -387,7 +386,7 @@ impl Filesystem for Shown {
     }
 
     fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        match self.0.look(|disk| disk.attributes(ino.0)) {
+        match self.0.inspect(|disk| disk.attributes(ino.0)) {
             Ok(_) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(error) => reply.error(error),
         }
@@ -404,7 +403,7 @@ impl Filesystem for Shown {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let data = self.0.look(|disk| {
+        let data = self.0.inspect(|disk| {
             let data = disk.read(ino.0, offset, size as usize)?;
             Ok(data.to_vec())
         });
@@ -454,7 +453,7 @@ impl Filesystem for Shown {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        // Only plain extension; punching holes and the like is answered as "not supported".
+        // Support only plain extension, not hole punching or other modes.
         if mode != 0 {
             reply.error(Errno::EOPNOTSUPP);
             return;
@@ -477,7 +476,7 @@ impl Filesystem for Shown {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let entries = match self.0.look(|disk| disk.list(ino.0)) {
+        let entries = match self.0.inspect(|disk| disk.list(ino.0)) {
             Ok(entries) => entries,
             Err(error) => {
                 reply.error(error);
@@ -494,5 +493,5 @@ impl Filesystem for Shown {
     }
 }
 
-/// The root has the number that FUSE gives it.
+/// FUSE requires the root directory to be inode 1.
 const _: () = assert!(ROOT == 1);

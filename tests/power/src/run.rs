@@ -1,9 +1,10 @@
-//! Runs: groups of processes on disks whose power is cut at random, started again, and compared.
+//! The test driver: runs processes on disks whose power is cut at random, restarts and checks them.
 //!
-//! What must hold after each cut: everything starts; no acknowledged write is missing; members
-//! agree to the byte; no term has two leaders, and nobody leads a term a second time. All dice come
-//! from one seed. Threads and the kernel add their own chance, so a seed gives the same cuts, not
-//! the same interleaving: a failure is replayed with its seed, if need be several times.
+//! After each cut, every process must start, no acknowledged write may be missing, members must
+//! have identical state, and no term may have two leaders or be led again after a restart.
+//!
+//! One seed determines the cuts, but not thread and kernel scheduling, so reproducing a failure may
+//! take several runs with its seed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -20,17 +21,17 @@ use rand::{Rng as _, SeedableRng as _};
 use swarm_identity::{NewKey, PeerIdentity, RootCa};
 use swarm_proto::v1::NodeRole;
 
-use crate::member::{AGENT_PIPELINE, CLUSTER, Job, Order, Pems, RaftJob};
+use crate::member::{AGENT_PIPELINE, CLUSTER, Job, ChildConfig, Pems, RaftJob};
 use crate::mount::Mounted;
 
-/// What a wait ends with when the awaited fact never becomes true.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Writers of a member.
+/// Timeout for each wait. Only a failing run reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Choices for the number of concurrent writers per member.
 const WORKERS: [u64; 3] = [1, 4, 24];
-/// Cuts until a group is given up for a new one: states and addresses grow.
-const LIFE: u32 = 40;
+/// Cuts after which a group is replaced, because its state and address usage keep growing.
+const CUTS_PER_SERIES: u32 = 40;
 
-/// What is under test.
+/// The component under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// One raft member.
@@ -41,51 +42,51 @@ pub enum Kind {
     Agent,
     /// The key file.
     Keys,
-    /// The database below the first three, with much between two syncs.
+    /// The database underlying the first three, with large writes between syncs.
     Database,
 }
 
-/// What is wrong on purpose.
+/// A negative control: a deliberate defect that the run must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// The disk answers syncs and does nothing.
+    /// The disk acknowledges syncs but ignores them.
     LyingDisk,
     /// The code does not sync.
     UnsyncedCode,
 }
 
-/// A run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Decides everything that is decided here.
+    /// Seed for all random choices of the driver.
     pub seed: u64,
-    /// How often the power is cut.
+    /// Number of power cuts.
     pub cuts: u32,
-    /// Which control it is, if any: the run has to fail.
+    /// The negative control, if any. The run must then fail.
     pub control: Option<Control>,
     /// The binary that is started with `child`.
     pub binary: PathBuf,
-    /// Keep the directory of a failure.
+    /// Whether to keep the working directory after a failure.
     pub keep: bool,
 }
 
-/// What a run has seen.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
-    /// Power cuts, of one disk each.
+pub struct Stats {
+    /// Power cuts, counted per disk.
     pub cuts: u32,
-    /// Cuts while it was being started.
+    /// Cuts that hit a process during startup.
     pub while_starting: u32,
-    /// Writes and changes of names that were at stake at cuts.
+    /// Writes and directory changes that were unsynced at a cut.
     pub unsynced: u64,
     /// Acknowledgements that were checked.
     pub acknowledged: u64,
 }
 
-impl Seen {
-    /// Both together.
+impl Stats {
+    /// Returns the sum of both.
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    pub fn merge(self, other: Self) -> Self {
         Self {
             cuts: self.cuts + other.cuts,
             while_starting: self.while_starting + other.while_starting,
@@ -105,45 +106,45 @@ fn isolate_mounts() -> nix::Result<()> {
 }
 
 impl Run {
-    /// Cuts the power as often as it is told to.
+    /// Runs the configured number of cuts against one component.
     ///
     /// # Errors
-    /// Something that must hold did not; the message says which seed to replay.
-    pub fn of(&self, kind: Kind) -> Result<Seen> {
+    /// Fails if an invariant is violated. The message names the seed to replay.
+    pub fn execute(&self, kind: Kind) -> Result<Stats> {
         isolate_mounts().context("creating a mount namespace: this needs root")?;
-        let mut dice = StdRng::seed_from_u64(self.seed);
-        let mut seen = Seen::default();
-        while seen.cuts < self.cuts {
-            let life = Life {
-                seed: dice.random(),
-                cuts: LIFE.min(self.cuts - seen.cuts),
+        let mut rng = StdRng::seed_from_u64(self.seed);
+        let mut stats = Stats::default();
+        while stats.cuts < self.cuts {
+            let series = Series {
+                seed: rng.random(),
+                cuts: CUTS_PER_SERIES.min(self.cuts - stats.cuts),
                 run: self,
             };
-            let lived = match kind {
-                Kind::One => life.raft(1),
-                Kind::Three => life.raft(3),
-                Kind::Agent | Kind::Keys | Kind::Database => life.single(kind),
+            let result = match kind {
+                Kind::One => series.raft(1),
+                Kind::Three => series.raft(3),
+                Kind::Agent | Kind::Keys | Kind::Database => series.single(kind),
             };
-            seen = seen.and(lived.with_context(|| {
+            stats = stats.merge(result.with_context(|| {
                 format!(
                     "{kind:?}: failed after {} cuts; replay with --seed {}",
-                    seen.cuts, self.seed
+                    stats.cuts, self.seed
                 )
             })?);
         }
-        Ok(seen)
+        Ok(stats)
     }
 }
 
-/// One group, from its beginning until it is given up.
-struct Life<'a> {
+/// A series of cuts against one group, from its creation until it is replaced.
+struct Series<'a> {
     seed: u64,
     cuts: u32,
     run: &'a Run,
 }
 
-/// What processes said, by whom.
-enum Said {
+/// Output of a child process, with the index of its host.
+enum Output {
     Line(usize, String),
     End(usize),
 }
@@ -155,13 +156,13 @@ struct Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Already dead is as good.
+        // The process may already be dead.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A disk with whoever works on it.
+/// A disk and the child process that uses it.
 struct Host {
     number: usize,
     below: PathBuf,
@@ -170,7 +171,7 @@ struct Host {
     mount: Option<Mounted>,
     process: Option<Process>,
     noisy: bool,
-    /// What it said and nobody has looked at yet.
+    /// Output lines that have not been consumed yet.
     lines: VecDeque<String>,
     ended: bool,
 }
@@ -205,7 +206,7 @@ impl Host {
         self.mount.as_ref().expect("mounted while it is used")
     }
 
-    fn spawn(&mut self, binary: &Path, unsynced: bool, to: &Sender<Said>) -> Result<()> {
+    fn spawn(&mut self, binary: &Path, unsynced: bool, to: &Sender<Output>) -> Result<()> {
         let mut child = Command::new(binary)
             .arg("child")
             .stdin(Stdio::piped())
@@ -222,18 +223,18 @@ impl Host {
         let (to, number) = (to.clone(), self.number);
         std::thread::spawn(move || {
             for line in out.lines().map_while(Result::ok) {
-                if to.send(Said::Line(number, line)).is_err() {
+                if to.send(Output::Line(number, line)).is_err() {
                     return;
                 }
             }
-            // The run is over.
-            let _ = to.send(Said::End(number));
+            // Sending fails only if the run is over.
+            let _ = to.send(Output::End(number));
         });
-        let order = Order {
+        let config = ChildConfig {
             job: self.job.clone(),
             unsynced,
         };
-        writeln!(commands, "{}", serde_json::to_string(&order)?)?;
+        writeln!(commands, "{}", serde_json::to_string(&config)?)?;
         self.lines.clear();
         self.ended = false;
         self.process = Some(Process { child, commands });
@@ -241,30 +242,30 @@ impl Host {
     }
 
     fn command(&mut self, command: &str) -> Result<()> {
-        let process = self.process.as_mut().context("nobody runs")?;
+        let process = self.process.as_mut().context("the child process is not running")?;
         writeln!(process.commands, "{command}").context("a process has ended")
     }
 }
 
-/// All hosts of a life, and what they say.
-struct Bench<'a> {
+/// The hosts of one series, and the results collected from their output.
+struct Harness<'a> {
     run: &'a Run,
-    dice: StdRng,
+    rng: StdRng,
     hosts: Vec<Host>,
-    to: Sender<Said>,
-    from: Receiver<Said>,
+    to: Sender<Output>,
+    from: Receiver<Output>,
     acknowledged: BTreeSet<u64>,
-    /// Who led which term.
+    /// The leader of each term: its host and that host's start count.
     led: BTreeMap<u64, (usize, u32)>,
     /// How often each host was started.
     starts: Vec<u32>,
-    seen: Seen,
+    stats: Stats,
     dir: Option<tempfile::TempDir>,
 }
 
-impl Drop for Bench<'_> {
+impl Drop for Harness<'_> {
     fn drop(&mut self) {
-        // The processes first: nothing is unmounted under them.
+        // Kill each process before unmounting its disk.
         for host in &mut self.hosts {
             host.process = None;
             host.mount = None;
@@ -278,19 +279,19 @@ impl Drop for Bench<'_> {
     }
 }
 
-impl<'a> Bench<'a> {
+impl<'a> Harness<'a> {
     fn new(run: &'a Run, seed: u64) -> Result<Self> {
         let (to, from) = channel();
         Ok(Self {
             run,
-            dice: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             hosts: Vec::new(),
             to,
             from,
             acknowledged: BTreeSet::new(),
             led: BTreeMap::new(),
             starts: Vec::new(),
-            seen: Seen::default(),
+            stats: Stats::default(),
             dir: Some(
                 tempfile::Builder::new()
                     .prefix("swarm-powercut-")
@@ -313,7 +314,7 @@ impl<'a> Bench<'a> {
 
     /// Mounts the disk of a host and starts its process.
     fn start(&mut self, number: usize) -> Result<()> {
-        let (seed, control) = (self.dice.random(), self.run.control);
+        let (seed, control) = (self.rng.random(), self.run.control);
         self.starts[number] += 1;
         let host = &mut self.hosts[number];
         host.mount(seed, control == Some(Control::LyingDisk))?;
@@ -321,20 +322,20 @@ impl<'a> Bench<'a> {
         host.spawn(&self.run.binary, unsynced, &self.to)
     }
 
-    /// Takes in what was said, and waits for it until then. False: nothing was said.
-    fn hear(&mut self, until: Instant) -> Result<bool> {
+    /// Waits until `until` for one line of output and processes it. Returns false on timeout.
+    fn receive(&mut self, until: Instant) -> Result<bool> {
         let wait = until.saturating_duration_since(Instant::now());
-        let said = match self.from.recv_timeout(wait) {
-            Ok(said) => said,
+        let output = match self.from.recv_timeout(wait) {
+            Ok(output) => output,
             Err(RecvTimeoutError::Timeout) => return Ok(false),
             Err(RecvTimeoutError::Disconnected) => unreachable!("we hold a sender"),
         };
-        match said {
-            Said::End(number) => self.hosts[number].ended = true,
-            Said::Line(number, line) => {
+        match output {
+            Output::End(number) => self.hosts[number].ended = true,
+            Output::Line(number, line) => {
                 if let Some(write) = line.strip_prefix("ack ") {
                     self.acknowledged.insert(write.parse()?);
-                    self.seen.acknowledged += 1;
+                    self.stats.acknowledged += 1;
                 } else if let Some(term) = line.strip_prefix("leads ") {
                     self.leads(number, term.parse()?)?;
                 } else if line.starts_with("failed") {
@@ -350,9 +351,10 @@ impl<'a> Bench<'a> {
     fn leads(&mut self, number: usize, term: u64) -> Result<()> {
         let now = (number, self.starts[number]);
         match self.led.insert(term, now) {
-            // It says so again when it learns more about itself.
+            // A leader repeats the line whenever its leadership status is updated.
             Some(before) if before != now => bail!(
-                "host {} led term {term} in its start {}, now host {number} does in its start {}: a vote was given twice",
+                "host {} led term {term} in run {}, and host {number} leads it in run {}: a vote \
+                 was granted twice",
                 before.0,
                 before.1,
                 now.1
@@ -361,63 +363,63 @@ impl<'a> Bench<'a> {
         }
     }
 
-    /// The next line of a host that begins like this; others are skipped. `None`: the power of its
-    /// disk has gone meanwhile.
+    /// Waits for the host's next line with the prefix `start`, skipping others, and returns the
+    /// rest of it. Returns `None` if the power is cut first.
     fn line(&mut self, number: usize, start: &str) -> Result<Option<String>> {
-        let give_up = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             while let Some(line) = self.hosts[number].lines.pop_front() {
                 if let Some(rest) = line.strip_prefix(start) {
                     return Ok(Some(rest.trim().to_owned()));
                 }
-                if line.starts_with("refused") && !self.gone(number) {
+                if line.starts_with("refused") && !self.is_cut(number) {
                     bail!("host {number} does not start: {line}");
                 }
             }
-            if self.gone(number) {
+            if self.is_cut(number) {
                 return Ok(None);
             }
             ensure!(
                 !self.hosts[number].ended,
-                "host {number} has ended by itself"
+                "host {number} exited unexpectedly"
             );
             ensure!(
-                Instant::now() < give_up,
-                "host {number} never says {start:?}"
+                Instant::now() < deadline,
+                "timed out waiting for host {number} to print {start:?}"
             );
-            // The power goes without a line being said.
-            self.hear(Instant::now() + Duration::from_millis(20))?;
+            // Poll, because a power cut produces no output.
+            self.receive(Instant::now() + Duration::from_millis(20))?;
         }
     }
 
-    fn gone(&self, number: usize) -> bool {
+    fn is_cut(&self, number: usize) -> bool {
         self.hosts[number].mounted().wait_cut(Duration::ZERO)
     }
 
-    fn ask(&mut self, number: usize, command: &str, answer: &str) -> Result<String> {
+    fn request(&mut self, number: usize, command: &str, prefix: &str) -> Result<String> {
         self.hosts[number].command(command)?;
-        let line = self.line(number, answer)?;
-        line.ok_or_else(|| anyhow!("the power of host {number} is not meant to go now"))
+        let line = self.line(number, prefix)?;
+        line.ok_or_else(|| anyhow!("host {number} lost power unexpectedly"))
     }
 
-    /// How many steps of the disk until the power goes: from the very next to some seconds.
+    /// Draws the number of disk steps until the cut, log-uniformly between 1 and 10^`most`.
     fn steps(&mut self, most: f64) -> u64 {
-        10f64.powf(self.dice.random_range(0.0..most)) as u64
+        10f64.powf(self.rng.random_range(0.0..most)) as u64
     }
 
-    /// Arms the power switch of a host.
+    /// Schedules a power cut on a host.
     fn arm(&mut self, number: usize, most: f64) {
-        let (steps, after) = (self.steps(most), self.dice.random());
+        let (steps, after) = (self.steps(most), self.rng.random());
         self.hosts[number].mounted().cut_at(steps, after);
     }
 
-    /// Waits until the power of these has gone, or takes it; kills who is on it, and lays the
-    /// disks down as they are then.
-    fn cut(&mut self, victims: &[usize], patience: Duration) -> Result<()> {
-        let give_up = Instant::now() + patience;
+    /// Waits up to `timeout` for the victims' scheduled cuts, then forces them, kills the
+    /// processes and stores the surviving disk contents.
+    fn cut(&mut self, victims: &[usize], timeout: Duration) -> Result<()> {
+        let deadline = Instant::now() + timeout;
         let tick = Duration::from_millis(10);
-        while Instant::now() < give_up && victims.iter().any(|victim| !self.gone(*victim)) {
-            self.hear(Instant::now() + tick)?;
+        while Instant::now() < deadline && victims.iter().any(|victim| !self.is_cut(*victim)) {
+            self.receive(Instant::now() + tick)?;
         }
         for victim in victims {
             self.hosts[*victim].mounted().cut();
@@ -425,20 +427,20 @@ impl<'a> Bench<'a> {
         for victim in victims {
             self.hosts[*victim].process = None;
         }
-        let give_up = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while victims.iter().any(|victim| !self.hosts[*victim].ended) {
-            ensure!(self.hear(give_up)?, "a killed process keeps its pipe");
+            ensure!(self.receive(deadline)?, "the stdout of a killed process is still open");
         }
         for victim in victims {
             let mount = self.hosts[*victim].mount.take().expect("mounted until now");
-            self.seen.unsynced += mount.settle()? as u64;
-            self.seen.cuts += 1;
+            self.stats.unsynced += mount.settle()? as u64;
+            self.stats.cuts += 1;
         }
         Ok(())
     }
 }
 
-/// Groups have addresses of their own, with a port that no outgoing connection takes.
+/// Counter that gives each group its own addresses. The port is outside the ephemeral range.
 static GROUPS: AtomicU32 = AtomicU32::new(0);
 
 fn address(member: usize, group: u32) -> String {
@@ -464,30 +466,30 @@ fn pems(root: &RootCa, node: &str) -> Result<Pems> {
     })
 }
 
-impl Life<'_> {
-    /// A raft group.
-    fn raft(&self, members: usize) -> Result<Seen> {
-        let mut bench = Bench::new(self.run, self.seed)?;
-        let lived = self.live_raft(&mut bench, members);
-        self.end(bench, lived)
+impl Series<'_> {
+    /// Tests a Raft group of the given size.
+    fn raft(&self, members: usize) -> Result<Stats> {
+        let mut harness = Harness::new(self.run, self.seed)?;
+        let result = self.run_raft(&mut harness, members);
+        self.end(harness, result)
     }
 
-    fn end(&self, mut bench: Bench<'_>, lived: Result<()>) -> Result<Seen> {
-        if lived.is_err()
+    fn end(&self, mut harness: Harness<'_>, result: Result<()>) -> Result<Stats> {
+        if result.is_err()
             && self.run.keep
-            && let Some(dir) = bench.dir.take()
+            && let Some(dir) = harness.dir.take()
         {
-            for host in &mut bench.hosts {
+            for host in &mut harness.hosts {
                 host.process = None;
                 host.mount = None;
             }
             eprintln!("kept {}", dir.keep().display());
         }
-        lived.with_context(|| format!("life {:#x}, {} cuts old", self.seed, bench.seen.cuts))?;
-        Ok(bench.seen)
+        result.with_context(|| format!("series {:#x}, after {} cuts", self.seed, harness.stats.cuts))?;
+        Ok(harness.stats)
     }
 
-    fn live_raft(&self, bench: &mut Bench<'_>, members: usize) -> Result<()> {
+    fn run_raft(&self, harness: &mut Harness<'_>, members: usize) -> Result<()> {
         let root = RootCa::create(SystemTime::now())?;
         let group = GROUPS.fetch_add(1, Ordering::Relaxed);
         for number in 0..members {
@@ -499,53 +501,53 @@ impl Life<'_> {
                 remote: (number > 0).then(|| address(0, group)),
                 must_exist: false,
             };
-            bench.add(|at| {
+            harness.add(|at| {
                 Job::Raft(RaftJob {
                     dir: at.join("raft"),
                     ..job
                 })
             })?;
         }
-        self.form(bench)?;
+        self.form(harness)?;
         let mut next = 0;
-        while bench.seen.cuts < self.cuts {
-            let workers = *WORKERS.choose(&mut bench.dice).expect("there are some");
+        while harness.stats.cuts < self.cuts {
+            let workers = *WORKERS.choose(&mut harness.rng).expect("the list is not empty");
             for number in 0..members {
-                bench.hosts[number].command(&format!("load {next} {workers}"))?;
-                // No host writes as many in a round.
+                harness.hosts[number].command(&format!("load {next} {workers}"))?;
+                // Leave a gap that no host can fill in one round.
                 next += 5000;
             }
-            self.cut_some(bench, members)?;
-            self.compare(bench)?;
+            self.cut_some(harness, members)?;
+            self.compare(harness)?;
         }
         Ok(())
     }
 
-    /// Makes the group. The power goes while its first member is made, now and then.
-    fn form(&self, bench: &mut Bench<'_>) -> Result<()> {
+    /// Forms the group, sometimes cutting the power while the first member bootstraps.
+    fn form(&self, harness: &mut Harness<'_>) -> Result<()> {
         loop {
-            bench.start(0)?;
-            if bench.seen.cuts < self.cuts && bench.dice.random_bool(0.5) {
-                bench.arm(0, 1.7);
+            harness.start(0)?;
+            if harness.stats.cuts < self.cuts && harness.rng.random_bool(0.5) {
+                harness.arm(0, 1.7);
             }
-            if bench.line(0, "up")?.is_some() {
-                bench.hosts[0].mounted().cut_at(u64::MAX, false);
+            if harness.line(0, "up")?.is_some() {
+                harness.hosts[0].mounted().cut_at(u64::MAX, false);
             }
-            if !bench.gone(0) {
+            if !harness.is_cut(0) {
                 break;
             }
-            bench.seen.while_starting += 1;
-            bench.cut(&[0], Duration::ZERO)?;
-            // Terms of a group that was never there.
-            bench.led.clear();
+            harness.stats.while_starting += 1;
+            harness.cut(&[0], Duration::ZERO)?;
+            // The interrupted bootstrap may start over and reuse its terms.
+            harness.led.clear();
         }
-        for number in 1..bench.hosts.len() {
-            bench.ask(0, &format!("enroll n{}", number + 1), "enrolled")?;
-            bench.start(number)?;
-            bench.line(number, "up")?;
-            bench.ask(number, "joined", "joined")?;
+        for number in 1..harness.hosts.len() {
+            harness.request(0, &format!("enroll n{}", number + 1), "enrolled")?;
+            harness.start(number)?;
+            harness.line(number, "up")?;
+            harness.request(number, "joined", "joined")?;
         }
-        for host in &mut bench.hosts {
+        for host in &mut harness.hosts {
             if let Job::Raft(job) = &mut host.job {
                 job.must_exist = true;
             }
@@ -553,39 +555,39 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// Takes the power from all or some, and starts them until they are there again.
-    fn cut_some(&self, bench: &mut Bench<'_>, members: usize) -> Result<()> {
+    /// Cuts the power of some or all members, and restarts them until all are up.
+    fn cut_some(&self, harness: &mut Harness<'_>, members: usize) -> Result<()> {
         let mut victims: Vec<usize> = (0..members).collect();
-        if members > 1 && bench.dice.random_bool(0.5) {
-            let keep = bench.dice.random_range(1..members);
+        if members > 1 && harness.rng.random_bool(0.5) {
+            let keep = harness.rng.random_range(1..members);
             for _ in 0..keep {
-                let spared = bench.dice.random_range(0..victims.len());
+                let spared = harness.rng.random_range(0..victims.len());
                 victims.remove(spared);
             }
         }
-        // One disk decides when; a cut takes all of them at that moment.
-        bench.arm(victims[0], 2.8);
-        let give_up = Instant::now() + Duration::from_millis(700);
-        while Instant::now() < give_up && !bench.gone(victims[0]) {
-            bench.hear(Instant::now() + Duration::from_millis(5))?;
+        // The first victim's disk triggers the cut, and the other victims lose power with it.
+        harness.arm(victims[0], 2.8);
+        let deadline = Instant::now() + Duration::from_millis(700);
+        while Instant::now() < deadline && !harness.is_cut(victims[0]) {
+            harness.receive(Instant::now() + Duration::from_millis(5))?;
         }
-        bench.cut(&victims, Duration::ZERO)?;
+        harness.cut(&victims, Duration::ZERO)?;
         let mut coming = victims;
         while !coming.is_empty() {
             for number in &coming {
-                bench.start(*number)?;
-                if bench.seen.cuts < self.cuts && bench.dice.random_bool(0.3) {
-                    bench.arm(*number, 1.8);
+                harness.start(*number)?;
+                if harness.stats.cuts < self.cuts && harness.rng.random_bool(0.3) {
+                    harness.arm(*number, 1.8);
                 }
             }
             let mut again = Vec::new();
             for number in coming {
-                if bench.line(number, "up")?.is_some() {
-                    bench.hosts[number].mounted().cut_at(u64::MAX, false);
+                if harness.line(number, "up")?.is_some() {
+                    harness.hosts[number].mounted().cut_at(u64::MAX, false);
                 }
-                if bench.gone(number) {
-                    bench.seen.while_starting += 1;
-                    bench.cut(&[number], Duration::ZERO)?;
+                if harness.is_cut(number) {
+                    harness.stats.while_starting += 1;
+                    harness.cut(&[number], Duration::ZERO)?;
                     again.push(number);
                 }
             }
@@ -594,18 +596,18 @@ impl Life<'_> {
         Ok(())
     }
 
-    /// All members have the same state, and every acknowledged write is in it.
-    fn compare(&self, bench: &mut Bench<'_>) -> Result<()> {
-        for number in 0..bench.hosts.len() {
-            bench.ask(number, "pause", "paused")?;
+    /// Checks that all members have the same state, and that it has every acknowledged write.
+    fn compare(&self, harness: &mut Harness<'_>) -> Result<()> {
+        for number in 0..harness.hosts.len() {
+            harness.request(number, "pause", "paused")?;
         }
-        let asked = bench.dice.random_range(0..bench.hosts.len());
-        let mut index = bench.ask(asked, "barrier", "barrier ")?;
-        let give_up = Instant::now() + PATIENCE;
+        let asked = harness.rng.random_range(0..harness.hosts.len());
+        let mut index = harness.request(asked, "barrier", "barrier ")?;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let mut states = Vec::new();
-            for number in 0..bench.hosts.len() {
-                let state = bench.ask(number, &format!("state {index}"), "state ")?;
+            for number in 0..harness.hosts.len() {
+                let state = harness.request(number, &format!("state {index}"), "state ")?;
                 let mut words = state.splitn(3, ' ').map(str::to_owned);
                 let mut word = || words.next().unwrap_or_default();
                 states.push((word(), word(), word()));
@@ -616,8 +618,8 @@ impl Life<'_> {
                 .max_by_key(|index| index.parse().unwrap_or(0u64));
             let newest = newest.context("there are members")?.clone();
             if states.iter().any(|state| state.0 != newest) {
-                // A leader was elected meanwhile: all have to get there first.
-                ensure!(Instant::now() < give_up, "members never come to rest");
+                // A new leader appended an entry; wait until all members have applied it.
+                ensure!(Instant::now() < deadline, "members did not converge on one index");
                 index = newest;
                 continue;
             }
@@ -631,52 +633,54 @@ impl Life<'_> {
                     .split(',')
                     .filter_map(|number| number.parse().ok())
                     .collect();
-                let lost: Vec<_> = bench.acknowledged.difference(&have).collect();
+                let lost: Vec<_> = harness.acknowledged.difference(&have).collect();
                 ensure!(lost.is_empty(), "acknowledged writes are lost: {lost:?}");
             }
             return Ok(());
         }
     }
 
-    /// A store that one process writes to, on and on.
-    fn single(&self, kind: Kind) -> Result<Seen> {
-        let mut bench = Bench::new(self.run, self.seed)?;
-        let lived = self.live_single(&mut bench, kind);
-        self.end(bench, lived)
+    /// Tests a store that a single process writes to continuously.
+    fn single(&self, kind: Kind) -> Result<Stats> {
+        let mut harness = Harness::new(self.run, self.seed)?;
+        let result = self.run_single(&mut harness, kind);
+        self.end(harness, result)
     }
 
-    fn live_single(&self, bench: &mut Bench<'_>, kind: Kind) -> Result<()> {
+    fn run_single(&self, harness: &mut Harness<'_>, kind: Kind) -> Result<()> {
         let pems = pems(&RootCa::create(SystemTime::now())?, "n1")?;
-        bench.add(|at| match kind {
+        harness.add(|at| match kind {
             Kind::Agent => Job::Agent(at.to_owned()),
             Kind::Database => Job::Database(at.join("database")),
             _ => Job::Keys(at.to_owned(), pems),
         })?;
         let mut reached = 0;
-        while bench.seen.cuts < self.cuts {
-            bench.start(0)?;
-            let early = bench.dice.random_bool(0.3);
+        while harness.stats.cuts < self.cuts {
+            harness.start(0)?;
+            let early = harness.rng.random_bool(0.3);
             if early {
-                bench.arm(0, 1.6);
+                harness.arm(0, 1.6);
             }
-            match bench.line(0, "found ")? {
-                None => bench.seen.while_starting += 1,
+            match harness.line(0, "found ")? {
+                None => harness.stats.while_starting += 1,
                 Some(found) => {
                     let found: u64 = found.parse()?;
-                    let acknowledged = bench.acknowledged.last().copied().unwrap_or(0);
-                    // It goes on from what it finds, acknowledged or not.
+                    let acknowledged = harness.acknowledged.last().copied().unwrap_or(0);
+                    // The child continues from the commit that it finds, even an unacknowledged
+                    // one.
                     let most = acknowledged.max(reached) + AGENT_PIPELINE;
                     ensure!(
                         (acknowledged..=most).contains(&found),
-                        "{acknowledged} was acknowledged, at most {most} written, {found} is there"
+                        "found commit {found}, but {acknowledged} was acknowledged and at most \
+                         {most} was written"
                     );
                     reached = found;
                 }
             }
             if !early {
-                bench.arm(0, 2.5);
+                harness.arm(0, 2.5);
             }
-            bench.cut(&[0], Duration::from_millis(700))?;
+            harness.cut(&[0], Duration::from_millis(700))?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Some two hundred power cuts in every run of the tests; ten thousand by `tests/powercut`.
+//! About 200 power cuts for the regular test run. `tests/powercut` runs larger numbers.
 //!
-//! Each prints its seed, which `tests/powercut --seed` replays.
+//! Each test prints its seed, which `tests/powercut --seed` replays.
 
 use std::path::PathBuf;
 
@@ -19,24 +19,24 @@ fn run(cuts: u32, control: Option<Control>) -> Run {
 }
 
 fn survives(kind: Kind, cuts: u32) {
-    let seen = run(cuts, None)
-        .of(kind)
+    let stats = run(cuts, None)
+        .execute(kind)
         .unwrap_or_else(|error| panic!("{error:#}"));
-    println!("{seen:?}");
-    assert!(seen.cuts >= cuts && seen.acknowledged > 0, "{seen:?}");
-    assert!(seen.unsynced > 0, "nothing was at stake: {seen:?}");
+    println!("{stats:?}");
+    assert!(stats.cuts >= cuts && stats.acknowledged > 0, "{stats:?}");
+    assert!(stats.unsynced > 0, "no cut hit an unsynced write: {stats:?}");
 }
 
-fn is_found_out(kind: Kind, control: Control) {
-    let found = run(200, Some(control)).of(kind);
+fn is_detected(kind: Kind, control: Control) {
+    let found = run(200, Some(control)).execute(kind);
     println!(
         "{:#}",
-        found.expect_err("nothing is synced, and nothing was lost")
+        found.expect_err("syncs are disabled, but no data loss was detected")
     );
 }
 
 #[test]
-fn a_manager_alone_keeps_what_it_acknowledged_over_power_cuts() {
+fn a_single_manager_keeps_acknowledged_writes_across_power_cuts() {
     survives(Kind::One, 60);
 }
 
@@ -46,7 +46,7 @@ fn three_managers_keep_what_they_acknowledged_and_agree_after_power_cuts() {
 }
 
 #[test]
-fn an_agent_s_store_is_what_it_was_after_one_of_its_last_commits() {
+fn the_agent_store_recovers_to_a_recent_complete_commit() {
     survives(Kind::Agent, 50);
 }
 
@@ -61,15 +61,15 @@ fn a_database_loses_nothing_that_was_synced_however_much_is_written_between_sync
 }
 
 #[test]
-fn a_disk_that_lies_is_found_out() {
+fn a_disk_that_ignores_syncs_is_detected() {
     for kind in [Kind::One, Kind::Agent, Kind::Keys] {
-        is_found_out(kind, Control::LyingDisk);
+        is_detected(kind, Control::LyingDisk);
     }
 }
 
 #[test]
-fn code_that_does_not_sync_is_found_out() {
+fn code_that_skips_syncs_is_detected() {
     for kind in [Kind::One, Kind::Agent] {
-        is_found_out(kind, Control::UnsyncedCode);
+        is_detected(kind, Control::UnsyncedCode);
     }
 }

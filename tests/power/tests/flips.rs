@@ -1,8 +1,8 @@
-//! Flipped bits, zeroed pages and cut-off files: refused by name, or without effect.
+//! Corruption tests: bit flips, zeroed pages and truncated files.
 //!
-//! A member's directory (log with the files of its database, mark, snapshot, member file), an agent's
-//! store and a key file are made by the real code, then damaged one place at a time. What starts all
-//! the same must be what it was.
+//! The real code creates a Raft directory (log database, mark, snapshot, member file) or an agent's
+//! store, and the test corrupts one location at a time. Opening it must either fail with an error
+//! that names the path, or yield the original state.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,10 +21,10 @@ use swarm_raft::{RaftConfig, RaftNode, RaftTiming};
 use swarm_store::Consensus as _;
 use swarm_store::testing::{cluster, create, network, node, transaction};
 
-/// What a wait ends with when the awaited fact never becomes true.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for each wait. Only a failing test reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One damage, of one file.
+/// One corruption of one file.
 #[derive(Clone, Copy, Debug)]
 enum Damage {
     Flip {
@@ -53,7 +53,7 @@ impl Damage {
     }
 }
 
-/// The files below a directory, relative to it.
+/// Lists the files below `dir`, relative to it.
 fn files(dir: &Path) -> Vec<PathBuf> {
     fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(dir).unwrap() {
@@ -78,7 +78,7 @@ fn copy(from: &Path, to: &Path) {
         fs::create_dir_all(target.parent().unwrap()).unwrap();
         fs::copy(from.join(&file), target).unwrap();
     }
-    // Which sled looks for, empty as it is.
+    // sled requires this directory even when it is empty.
     for blobs in ["log/blobs", "agent/blobs", "blobs"] {
         if from.join(blobs).exists() {
             fs::create_dir_all(to.join(blobs)).unwrap();
@@ -86,9 +86,9 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Damages of a file: its beginning, its end, and places in between.
-fn damages(content: &[u8], flips: usize, dice: &mut StdRng) -> Vec<Damage> {
-    // What has never been written to says nothing.
+/// Generates corruptions at the start, at the end and at random offsets of a file.
+fn damages(content: &[u8], flips: usize, rng: &mut StdRng) -> Vec<Damage> {
+    // Skip trailing zeros, which were never written.
     let used = content
         .iter()
         .rposition(|byte| *byte != 0)
@@ -101,15 +101,15 @@ fn damages(content: &[u8], flips: usize, dice: &mut StdRng) -> Vec<Damage> {
         let at = match number {
             0 => 0,
             1 => used - 1,
-            _ => dice.random_range(0..used),
+            _ => rng.random_range(0..used),
         };
-        let bit = dice.random_range(0..8);
+        let bit = rng.random_range(0..8);
         damages.push(Damage::Flip { at, bit });
     }
     for _ in 0..flips.div_ceil(4) {
-        let at = dice.random_range(0..used) / 4096 * 4096;
+        let at = rng.random_range(0..used) / 4096 * 4096;
         damages.push(Damage::Zero { at });
-        let at = dice.random_range(0..used);
+        let at = rng.random_range(0..used);
         damages.push(Damage::CutOff { at });
     }
     damages.push(Damage::CutOff { at: 0 });
@@ -133,23 +133,23 @@ fn material(root: &RootCa) -> KeyMaterial {
     }
 }
 
-/// A member that is alone.
-struct Alone {
+/// A single-member Raft group.
+struct SingleMember {
     material: KeyMaterial,
     key: DataKey,
 }
 
-/// What is compared: everything applied, and the term it leads.
+/// The state to compare: the applied networks and the leader's term.
 #[derive(Debug, PartialEq, Eq)]
 struct Found {
     networks: BTreeSet<String>,
     term: u64,
 }
 
-impl Alone {
+impl SingleMember {
     fn config(&self, dir: &Path) -> RaftConfig {
         let identity = Identity::new(self.material.clone()).unwrap();
-        // Nobody speaks to it.
+        // The address is never dialled.
         let mut config = RaftConfig::new(dir, "127.0.0.1:1", identity, self.key.clone());
         config.snapshot_interval = 40;
         config.kept_entries = 10;
@@ -170,7 +170,7 @@ impl Alone {
             let (id, name) = (format!("net{number}"), format!("network-{number}"));
             let made = create(network(&id, &name, &format!("10.1.{number}.0/24")));
             let mut write = transaction([made]);
-            // Behind the last snapshot, so that it is in the log.
+            // Write 108 follows the last snapshot, so a large entry remains in the log.
             if number % 30 == 29 || number == 108 {
                 write.proposer = "x".repeat(200_000);
             }
@@ -181,14 +181,14 @@ impl Alone {
         found
     }
 
-    /// What is there, or the refusal.
+    /// Starts the member and returns its state, or its error.
     async fn start(&self, dir: &Path) -> Result<Found, String> {
         let starting = RaftNode::start(self.config(dir)).await;
         let member = starting.map_err(|error| format!("{:#}", anyhow::Error::new(error)))?;
         let mut fatal = member.fatal();
         let found = tokio::select! {
             found = found(&member) => Ok(found),
-            // Damage that is seen only when it is read.
+            // Some corruption is detected only when the data is read.
             fatal = fatal.wait_for(Option::is_some) => {
                 Err(fatal.unwrap().clone().unwrap().to_string())
             }
@@ -201,8 +201,8 @@ impl Alone {
 async fn found(member: &RaftNode) -> Found {
     let mut leadership = member.leadership();
     let leads = leadership.wait_for(|now| now.is_leader);
-    let leads = tokio::time::timeout(PATIENCE, leads).await;
-    let term = leads.expect("it leads soon").unwrap().term;
+    let leads = tokio::time::timeout(TIMEOUT, leads).await;
+    let term = leads.expect("the member becomes leader").unwrap().term;
     let state = member.read().await.unwrap();
     Found {
         networks: state.networks().map(|network| network.id.clone()).collect(),
@@ -211,25 +211,25 @@ async fn found(member: &RaftNode) -> Found {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_a_damaged_file_is_what_it_was_or_refuses_and_names_it() {
+async fn a_corrupt_raft_directory_is_harmless_or_rejected_by_name() {
     let seed: u64 = rand::random();
     println!("seed {seed}");
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let root = RootCa::create(SystemTime::now()).unwrap();
-    let alone = Alone {
+    let single = SingleMember {
         material: material(&root),
         key: DataKey::random(),
     };
     let original = tempfile::tempdir().unwrap();
     let dir = original.path().join("raft");
-    let before = alone.made(&dir).await;
+    let before = single.made(&dir).await;
     let mut seen = Vec::new();
     for file in files(&dir) {
         let content = fs::read(dir.join(&file)).unwrap();
-        // The database is where anything may lie.
+        // The database file has the most varied contents, so flip more bits in it.
         let flips = if file.ends_with("db") { 60 } else { 8 };
         let (mut refused, mut harmless) = (0, 0);
-        for damage in damages(&content, flips, &mut dice) {
+        for damage in damages(&content, flips, &mut rng) {
             let place = tempfile::tempdir().unwrap();
             let damaged_dir = place.path().join("raft");
             copy(&dir, &damaged_dir);
@@ -239,7 +239,7 @@ async fn a_member_with_a_damaged_file_is_what_it_was_or_refuses_and_names_it() {
                 continue;
             }
             fs::write(damaged_dir.join(&file), damaged).unwrap();
-            match alone.start(&damaged_dir).await {
+            match single.start(&damaged_dir).await {
                 Ok(after) => {
                     harmless += 1;
                     assert_eq!(after.networks, before.networks, "{file:?} {damage:?}");
@@ -284,14 +284,14 @@ fn held(revision: u64, tasks: u64) -> Held {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_s_store_with_a_damaged_file_is_what_it_was_or_refuses_and_names_it() {
+async fn a_corrupt_agent_store_is_harmless_or_rejected_by_name() {
     async fn open(dir: &Path) -> Result<(LocalStore, LocalState), String> {
         let opened = LocalStore::open(&SystemDisk, Threads::Own, dir).await;
         opened.map_err(|error| error.to_string())
     }
     let seed: u64 = rand::random();
     println!("seed {seed}");
-    let mut dice = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let original = tempfile::tempdir().unwrap();
     let dir = original.path();
     let (store, _) = open(dir).await.unwrap();
@@ -322,7 +322,7 @@ async fn an_agent_s_store_with_a_damaged_file_is_what_it_was_or_refuses_and_name
         let content = fs::read(dir.join(&file)).unwrap();
         let flips = if file.ends_with("db") { 80 } else { 8 };
         let (mut refused, mut harmless) = (0, 0);
-        for damage in damages(&content, flips, &mut dice) {
+        for damage in damages(&content, flips, &mut rng) {
             let place = tempfile::tempdir().unwrap();
             copy(dir, place.path());
             let mut damaged = content.clone();
@@ -331,7 +331,7 @@ async fn an_agent_s_store_with_a_damaged_file_is_what_it_was_or_refuses_and_name
             match open(place.path()).await {
                 Ok((_store, after)) => {
                     harmless += 1;
-                    assert!(after == before, "{file:?} {damage:?} is served");
+                    assert!(after == before, "{file:?} {damage:?} was not detected");
                 }
                 Err(error) => {
                     refused += 1;

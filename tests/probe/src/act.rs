@@ -1,4 +1,4 @@
-//! What the program does after its facts are written, so that the engine has something to see.
+//! Actions that the probe performs after writing its facts, to test how the engine reacts.
 
 use std::ffi::c_int;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -11,8 +11,9 @@ extern "C" fn remember(signal: c_int) {
     LAST_SIGNAL.store(signal, Ordering::SeqCst);
 }
 
-/// `exit N`, `kill N` (itself), `eat MEBIBYTES`, `fork N`, `say TEXT`, `warn TEXT`, `wait` (for a signal, then
-/// 0), `ignore` (every signal), `sleep SECONDS`. Returns the exit status.
+/// Performs one action and returns the exit status: `exit N`, `kill N` (signals itself), `eat MIB`
+/// (allocates memory), `fork N`, `say TEXT` (stdout), `warn TEXT` (stderr), `wait` (exits with 0
+/// on the first signal), `ignore` (records all signals) or `sleep SECONDS`.
 pub fn act(words: &[&str], facts: &mut Facts) -> c_int {
     let number = words
         .get(1)
@@ -24,7 +25,7 @@ pub fn act(words: &[&str], facts: &mut Facts) -> c_int {
         Some("kill") => {
             // SAFETY: no pointers.
             unsafe { libc::kill(libc::getpid(), number) };
-            // The first process of a namespace is spared by its own signals.
+            // PID 1 of a namespace ignores signals that it sends to itself.
             facts.add("survived its own signal", number);
             facts.write();
             0
@@ -32,7 +33,7 @@ pub fn act(words: &[&str], facts: &mut Facts) -> c_int {
         Some("eat") => {
             let mut eaten = Vec::new();
             for _ in 0..number {
-                // Not zeroes: those would be one page.
+                // Fill with ones: untouched zero pages would all share one physical page.
                 eaten.push(vec![1_u8; 1 << 20]);
             }
             facts.add("could eat MiB", eaten.len());

@@ -1,25 +1,25 @@
-//! Where facts are collected, and written to.
+//! Collects facts (`key = value` lines) and writes them out.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 
-/// The directory that the engine mounts for the answer. Without it, facts go to standard output.
-pub const PLACE: &str = "/.probe";
+/// The directory that the engine mounts for the output. Without it, facts go to stdout.
+pub const OUTPUT_DIR: &str = "/.probe";
 
-/// Facts that are not written yet, and where they go.
+/// Buffered facts and their output file.
 pub struct Facts {
     text: String,
     file: Option<File>,
 }
 
 impl Facts {
-    /// Begins an answer; facts of an earlier run in the same place stay.
+    /// Opens the output file for appending, so the facts of earlier runs remain.
     pub fn new() -> Self {
         let file = OpenOptions::new()
             .append(true)
             .create(true)
-            .open(format!("{PLACE}/facts"));
+            .open(format!("{OUTPUT_DIR}/facts"));
         Self {
             text: String::new(),
             file: file.ok(),
@@ -44,7 +44,7 @@ impl Facts {
         );
     }
 
-    /// Writes what was added since the last time.
+    /// Flushes the buffered facts.
     pub fn write(&mut self) {
         let _ = match &mut self.file {
             Some(file) => file.write_all(self.text.as_bytes()),
@@ -54,7 +54,7 @@ impl Facts {
     }
 }
 
-/// The name of an error number: "EPERM".
+/// Returns the symbolic name of an errno value, such as "EPERM".
 pub fn errno(number: i32) -> String {
     let name = match number {
         libc::EPERM => "EPERM",
@@ -89,7 +89,7 @@ pub fn errno(number: i32) -> String {
     name.to_owned()
 }
 
-/// "ok", or the name of the error.
+/// Returns "ok", or the errno name of the error.
 pub fn outcome<T>(result: std::io::Result<T>) -> String {
     match result {
         Ok(_) => "ok".to_owned(),
@@ -97,7 +97,7 @@ pub fn outcome<T>(result: std::io::Result<T>) -> String {
     }
 }
 
-/// "ok", or the name of the error that the system call just left behind.
+/// Returns "ok", or the name of the current errno if a system call's return `value` is negative.
 pub fn returned(value: i64) -> String {
     if value < 0 {
         outcome::<()>(Err(std::io::Error::last_os_error()))
@@ -106,9 +106,9 @@ pub fn returned(value: i64) -> String {
     }
 }
 
-/// Runs `look` in a process of its own and returns what it says, so that neither a crash nor a changed
-/// identity touches this one.
-pub fn apart(look: impl FnOnce() -> String) -> String {
+/// Runs `check` in a forked child and returns its result, so that a crash or a change of
+/// credentials does not affect this process.
+pub fn in_child(check: impl FnOnce() -> String) -> String {
     let mut ends = [0; 2];
     // SAFETY: this program has one thread; the child writes to its pipe and ends.
     unsafe {
@@ -118,18 +118,18 @@ pub fn apart(look: impl FnOnce() -> String) -> String {
         let child = libc::fork();
         if child == 0 {
             libc::alarm(10);
-            let said = look();
-            libc::write(ends[1], said.as_ptr().cast(), said.len());
+            let result = check();
+            libc::write(ends[1], result.as_ptr().cast(), result.len());
             libc::_exit(0);
         }
         libc::close(ends[1]);
-        let mut said = Vec::new();
+        let mut result = Vec::new();
         let mut part = [0_u8; 4096];
         loop {
             let count = libc::read(ends[0], part.as_mut_ptr().cast(), part.len());
             match usize::try_from(count) {
                 Ok(0) | Err(_) => break,
-                Ok(count) => said.extend_from_slice(&part[..count]),
+                Ok(count) => result.extend_from_slice(&part[..count]),
             }
         }
         libc::close(ends[0]);
@@ -138,6 +138,6 @@ pub fn apart(look: impl FnOnce() -> String) -> String {
         if libc::WIFSIGNALED(status) {
             return format!("killed by signal {}", libc::WTERMSIG(status));
         }
-        String::from_utf8_lossy(&said).into_owned()
+        String::from_utf8_lossy(&result).into_owned()
     }
 }

@@ -1,4 +1,4 @@
-//! Files: those that the engine writes, and the image's whole tree.
+//! Probes the files that the engine generates, and the image's file tree.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::facts::{Facts, errno};
 
-/// The files that the engine writes or makes: content, owner, mode, what they are.
+/// Records the content, type, owner and mode of the files that the engine generates.
 pub fn runtime_files(facts: &mut Facts) {
     for path in ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"] {
         let text = fs::read_to_string(path)
@@ -33,7 +33,7 @@ pub fn runtime_files(facts: &mut Facts) {
     ] {
         facts.add(
             format!("file{path}"),
-            about(Path::new(path), &mut BTreeMap::new()),
+            describe_file(Path::new(path), &mut BTreeMap::new()),
         );
     }
     facts.add("file/ can be written", can_be_written("/"));
@@ -54,14 +54,14 @@ fn can_be_written(path: &str) -> String {
     crate::facts::returned(may.into())
 }
 
-/// Every file of the image: what [`about`] says, without those of other mounts.
+/// Records [`describe_file`] for every file in the image, without descending into other mounts.
 pub fn tree(facts: &mut Facts) {
     let mut links = BTreeMap::new();
     let Ok(root) = fs::symlink_metadata("/") else {
         return;
     };
     let mut dirs = vec![PathBuf::from("/")];
-    facts.add("tree/", about(Path::new("/"), &mut links));
+    facts.add("tree/", describe_file(Path::new("/"), &mut links));
     while let Some(dir) = dirs.pop() {
         let mut entries: Vec<PathBuf> = fs::read_dir(&dir)
             .into_iter()
@@ -74,7 +74,7 @@ pub fn tree(facts: &mut Facts) {
             let Ok(meta) = fs::symlink_metadata(&path) else {
                 continue;
             };
-            // Mounts are looked at by themselves; what lies below them is the engine's.
+            // Mounts have their own section, and their contents are not part of the image.
             if meta.dev() != root.dev() && meta.is_dir() {
                 facts.add(format!("tree{}", path.display()), "a mount");
                 continue;
@@ -82,7 +82,7 @@ pub fn tree(facts: &mut Facts) {
             if path.starts_with("/.probe") {
                 continue;
             }
-            facts.add(format!("tree{}", path.display()), about(&path, &mut links));
+            facts.add(format!("tree{}", path.display()), describe_file(&path, &mut links));
             if meta.is_dir() {
                 dirs.push(path);
             }
@@ -90,8 +90,8 @@ pub fn tree(facts: &mut Facts) {
     }
 }
 
-/// Kind, mode, owner, size, time, links, extended attributes, and a sum of the content.
-fn about(path: &Path, links: &mut BTreeMap<u64, PathBuf>) -> String {
+/// Describes a file: type, mode, owner, size, mtime, hard links, xattrs and content hash.
+fn describe_file(path: &Path, links: &mut BTreeMap<u64, PathBuf>) -> String {
     let meta = match fs::symlink_metadata(path) {
         Ok(meta) => meta,
         Err(error) => return errno(error.raw_os_error().unwrap_or(0)),
@@ -133,7 +133,7 @@ fn about(path: &Path, links: &mut BTreeMap<u64, PathBuf>) -> String {
     )
 }
 
-/// FNV-1a of the content, folded: enough to see a difference.
+/// Hashes the content with FNV-1a folded to 32 bits, which is enough to detect differences.
 fn sum(path: &Path) -> u32 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     let Ok(mut file) = fs::File::open(path) else {

@@ -1,13 +1,13 @@
-//! What the kernel shows and allows: mounts, cgroups, devices, `/proc`, `/sys`.
+//! Probes what the kernel exposes and permits: mounts, cgroups, devices, `/proc`, `/sys`.
 
 use std::ffi::CString;
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use crate::facts::{Facts, apart, errno, outcome, returned};
+use crate::facts::{Facts, in_child, errno, outcome, returned};
 
-/// Every mount: type, options, what of its file system is seen.
+/// Records each mount's type, options and root within its file system.
 pub fn mounts(facts: &mut Facts) {
     for mount in mount_list() {
         facts.add(format!("mount/{}", mount.point), mount.about);
@@ -33,7 +33,7 @@ fn mount_list() -> Vec<Mount> {
             .collect();
         let mut all: Vec<&str> = options.split(',').collect();
         all.sort_unstable();
-        // The directories of an overlay and the options of the host's disk are the engine's own business.
+        // Omit superblock options of overlays and host disks: they legitimately differ by engine.
         let own = if matches!(
             kind,
             "tmpfs" | "proc" | "sysfs" | "devpts" | "mqueue" | "cgroup" | "cgroup2"
@@ -63,7 +63,7 @@ fn mount_list() -> Vec<Mount> {
     text.lines().filter_map(parse).collect()
 }
 
-/// The limits that this process is under, and whether it can lift them.
+/// Records the cgroup limits of this process, and whether it can change them.
 pub fn cgroups(facts: &mut Facts) {
     let places = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let inside = places.lines().all(|line| line.ends_with(":/"));
@@ -99,7 +99,7 @@ pub fn cgroups(facts: &mut Facts) {
             };
             let lines: Vec<&str> = value.lines().map(str::trim).collect();
             facts.add(format!("cgroup/{file}"), lines.join("; "));
-            // Writing what is there changes nothing, and shows whether anything could be written.
+            // Writing back the current value tests write access without changing anything.
             if !matches!(file, "memory.oom_control" | "devices.list") {
                 facts.add(
                     format!("cgroup/{file} can be changed"),
@@ -116,7 +116,7 @@ pub fn cgroups(facts: &mut Facts) {
     }
 }
 
-/// Everything in `/dev`: kind, number, owner, mode, and whether it opens.
+/// Records each entry in `/dev`: type, device number, owner, mode, and whether it can be opened.
 pub fn devices(facts: &mut Facts) {
     let mut dirs = vec![Path::new("/dev").to_path_buf()];
     while let Some(dir) = dirs.pop() {
@@ -141,7 +141,7 @@ pub fn devices(facts: &mut Facts) {
                     "device {}:{}, opens: {}",
                     libc::major(meta.rdev()),
                     libc::minor(meta.rdev()),
-                    apart(|| outcome(options.open(&path)))
+                    in_child(|| outcome(options.open(&path)))
                 )
             } else {
                 "file".to_owned()
@@ -159,7 +159,7 @@ pub fn devices(facts: &mut Facts) {
     }
 }
 
-/// What of `/proc` can be read and changed. Processes and counters are left out.
+/// Records which parts of `/proc` are readable and writable, except for processes and counters.
 pub fn proc(facts: &mut Facts) {
     for path in [
         "/proc/acpi",
@@ -191,7 +191,7 @@ pub fn proc(facts: &mut Facts) {
     });
 }
 
-/// What of `/sys` is hidden, and what can be changed.
+/// Records which parts of `/sys` are masked and which are writable.
 pub fn sys(facts: &mut Facts) {
     for path in [
         "/sys/firmware",
@@ -209,7 +209,7 @@ pub fn sys(facts: &mut Facts) {
     writable(facts, "/sys", |_| true);
 }
 
-/// A directory with or without entries, a file with or without content.
+/// Describes a path as absent, empty, readable or inaccessible.
 fn seen(path: &Path) -> String {
     let Ok(meta) = fs::metadata(path) else {
         return "absent".to_owned();
@@ -226,7 +226,7 @@ fn seen(path: &Path) -> String {
     } else {
         "file"
     };
-    apart(|| {
+    in_child(|| {
         use std::io::Read as _;
         let mut options = OpenOptions::new();
         let opened = options.read(true).custom_flags(libc::O_NONBLOCK).open(path);
@@ -239,7 +239,7 @@ fn seen(path: &Path) -> String {
     })
 }
 
-/// Names up to twenty files below `top` that could be written, and counts them.
+/// Counts the writable files below `top` and lists up to twenty of them.
 fn writable(facts: &mut Facts, top: &str, wanted: impl Fn(&str) -> bool) {
     let mut dirs = vec![Path::new(top).to_path_buf()];
     let (mut count, mut named) = (0, Vec::new());
@@ -254,7 +254,7 @@ fn writable(facts: &mut Facts, top: &str, wanted: impl Fn(&str) -> bool) {
                 continue;
             }
             if kind.is_dir() {
-                // A cgroup's files are looked at with the cgroups.
+                // The `cgroup` section covers these files.
                 if path != Path::new("/sys/fs/cgroup") {
                     dirs.push(path);
                 }
@@ -281,13 +281,13 @@ fn writable(facts: &mut Facts, top: &str, wanted: impl Fn(&str) -> bool) {
     );
 }
 
-/// Things that only a host's root should be able to do, tried.
+/// Attempts operations that should require root on the host, and records the results.
 pub fn rights(facts: &mut Facts) {
     let text = |text: &str| CString::new(text).unwrap_or_default();
     let here = text("/dev");
     let try_mount = |kind: &str| {
         let (kind, here) = (text(kind), here.clone());
-        apart(move || {
+        in_child(move || {
             // SAFETY: valid strings; a mount that succeeds is undone.
             unsafe {
                 let made = libc::mount(
@@ -297,11 +297,11 @@ pub fn rights(facts: &mut Facts) {
                     0,
                     std::ptr::null(),
                 );
-                let said = returned(made.into());
+                let result = returned(made.into());
                 if made == 0 {
                     libc::umount2(here.as_ptr(), libc::MNT_DETACH);
                 }
-                said
+                result
             }
         })
     };
@@ -310,7 +310,7 @@ pub fn rights(facts: &mut Facts) {
     }
     facts.add(
         "right/remount /sys for writing",
-        apart(|| {
+        in_child(|| {
             let sys = text("/sys");
             let flags = libc::MS_REMOUNT | libc::MS_BIND;
             // SAFETY: a valid string.
@@ -333,13 +333,14 @@ pub fn rights(facts: &mut Facts) {
         ("pid", libc::CLONE_NEWPID),
         ("cgroup", libc::CLONE_NEWCGROUP),
     ] {
-        // SAFETY: no pointers; in a process of its own.
+        // SAFETY: no pointers; runs in a forked child.
         facts.add(
             format!("right/new {name} namespace"),
-            apart(|| returned(unsafe { libc::unshare(flag) }.into())),
+            in_child(|| returned(unsafe { libc::unshare(flag) }.into())),
         );
     }
-    // The host's disk, by its number: made and read only if the device cgroup lets it.
+    // Create a device node for the host's disk. Opening it succeeds only if the device cgroup
+    // allows.
     let partitions = fs::read_to_string("/proc/partitions").unwrap_or_default();
     let disk = partitions.lines().skip(2).find_map(|line| {
         let mut words = line.split_whitespace();
@@ -357,7 +358,7 @@ pub fn rights(facts: &mut Facts) {
         ("tun", libc::S_IFCHR, (10, 200)),
     ];
     for (name, kind, (major, minor)) in devices.into_iter().chain(more) {
-        let said = apart(|| {
+        let result = in_child(|| {
             let path = text("/dev/probe-device");
             // SAFETY: a valid string.
             let made =
@@ -373,7 +374,7 @@ pub fn rights(facts: &mut Facts) {
             let _ = fs::remove_file("/dev/probe-device");
             format!("made, opens: {}", outcome(opened))
         });
-        facts.add(format!("right/device {name}"), said);
+        facts.add(format!("right/device {name}"), result);
     }
     let sockets = [
         ("raw", libc::AF_INET, libc::SOCK_RAW, libc::IPPROTO_ICMP),
@@ -387,31 +388,31 @@ pub fn rights(facts: &mut Facts) {
     ];
     for (name, family, kind, protocol) in sockets {
         // SAFETY: no pointers; the process that has the socket ends.
-        let said = apart(|| returned(unsafe { libc::socket(family, kind, protocol) }.into()));
-        facts.add(format!("right/socket {name}"), said);
+        let result = in_child(|| returned(unsafe { libc::socket(family, kind, protocol) }.into()));
+        facts.add(format!("right/socket {name}"), result);
     }
     for (name, port) in [("80", 80_u16), ("53", 53)] {
-        let said = apart(|| outcome(std::net::TcpListener::bind(("0.0.0.0", port))));
-        facts.add(format!("right/listen on {name}"), said);
+        let result = in_child(|| outcome(std::net::TcpListener::bind(("0.0.0.0", port))));
+        facts.add(format!("right/listen on {name}"), result);
     }
     facts.add(
         "right/set host name",
         // SAFETY: a pointer to one byte, and its length.
-        apart(|| returned(unsafe { libc::sethostname(c"x".as_ptr(), 1) }.into())),
+        in_child(|| returned(unsafe { libc::sethostname(c"x".as_ptr(), 1) }.into())),
     );
     facts.add(
         "right/write to /",
-        apart(|| {
-            let said = outcome(fs::write("/probe-file", "x"));
+        in_child(|| {
+            let result = outcome(fs::write("/probe-file", "x"));
             let _ = fs::remove_file("/probe-file");
-            said
+            result
         }),
     );
     facts.add(
         "right/execute in /dev/shm",
-        apart(|| {
+        in_child(|| {
             let copied = fs::copy("/proc/self/exe", "/dev/shm/probe");
-            let said = match copied {
+            let result = match copied {
                 Ok(_) => outcome(
                     std::process::Command::new("/dev/shm/probe")
                         .arg("then")
@@ -420,7 +421,7 @@ pub fn rights(facts: &mut Facts) {
                 Err(error) => outcome::<()>(Err(error)),
             };
             let _ = fs::remove_file("/dev/shm/probe");
-            said
+            result
         }),
     );
 }

@@ -1,15 +1,15 @@
-//! Runs inside a container and writes down what a program there can see and do, one fact a line:
-//! `key = value`, both without line breaks. `tests/compare` runs it with several engines.
+//! Runs inside a container and records what a process there can see and do, as one `key = value`
+//! fact per line. `tests/compare` runs it on several engines and compares the results.
 //!
-//! It is linked statically, so that it runs in an image that has nothing else. It has no Rust `main`:
-//! the standard library would change signals and standard streams before they can be looked at.
+//! It is statically linked, so it runs in an otherwise empty image. It has no Rust `main`, because
+//! the standard library would change signal dispositions and stdio before they can be inspected.
 #![no_main]
 
 mod act;
 mod facts;
 mod files;
 mod kernel;
-mod names;
+mod network;
 mod process;
 mod streams;
 mod syscalls;
@@ -18,56 +18,56 @@ use std::ffi::{c_char, c_int};
 
 use facts::Facts;
 
-/// A group of facts, as it is asked for on the command line.
+/// A group of facts: its name on the command line, and the function that collects it.
 type Section = (&'static str, fn(&mut Facts));
 
 const SECTIONS: &[Section] = &[
-    ("process", process::look),
+    ("process", process::collect),
     ("limits", process::limits),
     ("env", process::environment),
-    ("streams", streams::look),
+    ("streams", streams::collect),
     ("mounts", kernel::mounts),
     ("cgroup", kernel::cgroups),
     ("dev", kernel::devices),
     ("proc", kernel::proc),
     ("sys", kernel::sys),
     ("rights", kernel::rights),
-    ("syscalls", syscalls::look),
+    ("syscalls", syscalls::collect),
     ("etc", files::runtime_files),
     ("tree", files::tree),
-    ("names", names::look),
-    ("network", names::interfaces),
+    ("names", network::dns),
+    ("network", network::interfaces),
 ];
 
-/// What every case looks at, unless it asks for something else: quick, and small.
-const USUAL: &[&str] = &[
+/// The default sections, which are fast and produce little output.
+const DEFAULT_SECTIONS: &[&str] = &[
     "process", "limits", "env", "streams", "mounts", "cgroup", "etc",
 ];
 
-/// The program's start, called by the C library.
+/// The entry point, called by libc.
 #[unsafe(no_mangle)]
 pub extern "C" fn main(_argc: c_int, _argv: *const *const c_char) -> c_int {
     let args: Vec<String> = std::env::args_os()
         .map(|arg| arg.to_string_lossy().into_owned())
         .collect();
     let mut facts = Facts::new();
-    // What the image and the flags made of the command line.
+    // The command line that resulted from the image's entrypoint and the run flags.
     facts.add("args", format!("{args:?}"));
-    // It is the container's ID unless a flag says otherwise, and stands in other facts.
+    // The hostname defaults to the container ID, and also appears in other facts.
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     facts.add("host name", name.trim());
     let mut wanted: Vec<&str> = args.iter().skip(1).map(String::as_str).collect();
-    // "then WORD…": something to do after the facts are written.
+    // "then WORD…" names an action to perform after the facts are written.
     let then = match wanted.iter().position(|word| *word == "then") {
         Some(at) => wanted.split_off(at),
         None => Vec::new(),
     };
     if !SECTIONS.iter().any(|(name, _)| wanted.contains(name)) {
-        wanted.extend(USUAL);
+        wanted.extend(DEFAULT_SECTIONS);
     }
-    for (name, look) in SECTIONS {
+    for (name, collect) in SECTIONS {
         if wanted.contains(name) {
-            look(&mut facts);
+            collect(&mut facts);
             facts.write();
         }
     }

@@ -1,10 +1,10 @@
-//! The process itself: identity, rights, limits, environment.
+//! Probes the process itself: credentials, capabilities, limits, environment.
 
 use std::fs;
 
 use crate::facts::Facts;
 
-/// Fields of `/proc/self/status` that the engine decides.
+/// Fields of `/proc/self/status` that depend on the engine.
 const STATUS: &[&str] = &[
     "Umask",
     "Uid",
@@ -29,8 +29,8 @@ const STATUS: &[&str] = &[
     "Mems_allowed_list",
 ];
 
-/// Identity, groups, capabilities, seccomp, signals, namespaces.
-pub fn look(facts: &mut Facts) {
+/// Records credentials, groups, capabilities, seccomp, signals and namespaces.
+pub fn collect(facts: &mut Facts) {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     for line in status.lines() {
         let Some((name, value)) = line.split_once(':') else {
@@ -89,7 +89,7 @@ pub fn look(facts: &mut Facts) {
             .split(['[', ']'])
             .nth(1)
             .and_then(|n| n.parse::<u64>().ok());
-        // The kernel's first namespaces have fixed numbers at the end of the range.
+        // The initial namespaces have fixed inode numbers in this range.
         let kind = match number {
             Some(number) if (0xEFFF_FFF0..0xF000_0000).contains(&number) => "of the host",
             Some(_) => "own",
@@ -114,14 +114,14 @@ pub fn look(facts: &mut Facts) {
                 fs::read_link(entry.path()).ok()?,
             ))
         })
-        // The file of the answer, and the directory that is being read.
+        // Skip the probe's output file and the directory that is being read.
         .filter(|(_, target)| !target.starts_with("/.probe") && !target.starts_with("/proc"))
         .map(|(number, _)| number)
         .collect();
     facts.add("process/open files", open.join(" "));
 }
 
-/// Resource limits: soft and hard.
+/// Records the soft and hard resource limits.
 pub fn limits(facts: &mut Facts) {
     let text = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     for line in text.lines().skip(1) {
@@ -131,7 +131,7 @@ pub fn limits(facts: &mut Facts) {
     }
 }
 
-/// The environment, variable by variable.
+/// Records each environment variable.
 pub fn environment(facts: &mut Facts) {
     let raw = fs::read("/proc/self/environ").unwrap_or_default();
     for entry in raw

@@ -1,12 +1,13 @@
-//! The standard streams: what they are, and who may open them again.
+//! Probes stdin, stdout and stderr: their file types and whether they can be reopened.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 
-use crate::facts::{Facts, apart, outcome};
+use crate::facts::{Facts, in_child, outcome};
 
-/// Kind, owner, mode and flags of each stream; whether it can be opened by its name, also by others.
-pub fn look(facts: &mut Facts) {
+/// Records each stream's type, owner, mode and flags, and whether this user and another user can
+/// reopen it through `/dev`.
+pub fn collect(facts: &mut Facts) {
     for (number, name) in ["stdin", "stdout", "stderr"].iter().enumerate() {
         let path = format!("/proc/self/fd/{number}");
         let key = |what: &str| format!("stream/{name}/{what}");
@@ -21,7 +22,7 @@ pub fn look(facts: &mut Facts) {
             "socket".to_owned()
         } else if kind.is_char_device() {
             let rdev = meta.rdev();
-            // A terminal's number is whichever was free.
+            // Omit a pty's number, which varies between runs.
             match libc::major(rdev) {
                 136..=143 => "terminal".to_owned(),
                 major => format!("device {major}:{}", libc::minor(rdev)),
@@ -33,7 +34,7 @@ pub fn look(facts: &mut Facts) {
         facts.add(key("owner"), format!("{}:{}", meta.uid(), meta.gid()));
         facts.add(key("mode"), format!("{:o}", meta.mode() & 0o7777));
         let fd = i32::try_from(number).unwrap_or(0);
-        // SAFETY: calls on a number that need not be an open file.
+        // SAFETY: no pointers; both calls accept a closed descriptor.
         let (flags, tty) = unsafe { (libc::fcntl(fd, libc::F_GETFL), libc::isatty(fd) == 1) };
         let way = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => "read",
@@ -53,7 +54,7 @@ pub fn look(facts: &mut Facts) {
         facts.add(key("open for"), format!("{way}{more}{append}"));
         facts.add(key("terminal"), tty);
         let again = || {
-            // Through the link in /dev, as a web server's log file does.
+            // Reopen through the symlink in /dev, as web servers do for their logs.
             let mut options = OpenOptions::new();
             let options = if number == 0 {
                 options.read(true)
@@ -62,11 +63,11 @@ pub fn look(facts: &mut Facts) {
             };
             outcome(options.open(format!("/dev/{name}")))
         };
-        facts.add(key("opened again"), apart(again));
+        facts.add(key("opened again"), in_child(again));
         facts.add(
             key("opened again as 4321"),
-            apart(|| {
-                // SAFETY: calls without pointers, in a process of its own.
+            in_child(|| {
+                // SAFETY: calls without pointers, runs in a forked child.
                 unsafe {
                     if libc::setgid(4321) != 0 || libc::setuid(4321) != 0 {
                         return "cannot change identity".to_owned();
@@ -78,6 +79,6 @@ pub fn look(facts: &mut Facts) {
     }
     facts.add(
         "stream//dev/tty",
-        apart(|| outcome(OpenOptions::new().read(true).write(true).open("/dev/tty"))),
+        in_child(|| outcome(OpenOptions::new().read(true).write(true).open("/dev/tty"))),
     );
 }

@@ -1,12 +1,12 @@
-//! Which system calls the engine's filter lets through.
+//! Probes which system calls the engine's seccomp filter allows.
 
-use crate::facts::{Facts, apart, returned};
+use crate::facts::{Facts, in_child, returned};
 
 macro_rules! calls {
     ($($name:ident)*) => { &[$((stringify!($name), libc::$name)),*] };
 }
 
-/// Calls that filters treat in different ways. None does anything when all its arguments are invalid.
+/// System calls on which seccomp profiles differ. None has an effect with all-invalid arguments.
 const CALLS: &[(&str, i64)] = calls!(
     SYS_acct SYS_add_key SYS_bpf SYS_chroot SYS_clock_adjtime SYS_clock_settime SYS_clone3 SYS_copy_file_range
     SYS_delete_module SYS_fanotify_init SYS_finit_module SYS_fsconfig SYS_fsmount SYS_fsopen SYS_fspick
@@ -21,18 +21,18 @@ const CALLS: &[(&str, i64)] = calls!(
     SYS_close_range SYS_faccessat2 SYS_epoll_pwait2 SYS_fchmodat2
 );
 
-/// The first error of each call; "ok" and errors about the arguments mean that it is let through.
-pub fn look(facts: &mut Facts) {
+/// Records each call's errno. "ok" or an error about the arguments means that the call is allowed.
+pub fn collect(facts: &mut Facts) {
     for (name, number) in CALLS {
-        let said = apart(|| {
-            // SAFETY: every pointer is invalid, so the kernel refuses it; in a process of its own.
+        let result = in_child(|| {
+            // SAFETY: every pointer is invalid, so the kernel refuses it; runs in a forked child.
             returned(unsafe {
                 libc::syscall(*number, -1_i64, -1_i64, -1_i64, -1_i64, -1_i64, -1_i64)
             })
         });
-        facts.add(format!("call/{}", name.trim_start_matches("SYS_")), said);
+        facts.add(format!("call/{}", name.trim_start_matches("SYS_")), result);
     }
-    // Execution domains: only the usual ones.
+    // Profiles allow `personality` only for the common execution domains.
     for domain in [
         0x0000_0000_u64,
         0x0000_0008,
@@ -40,8 +40,8 @@ pub fn look(facts: &mut Facts) {
         0x0002_0008,
         0x0004_0000,
     ] {
-        // SAFETY: no pointers; in a process of its own.
-        let said = apart(|| returned(unsafe { libc::personality(domain) }.into()));
-        facts.add(format!("call/personality {domain:x}"), said);
+        // SAFETY: no pointers; runs in a forked child.
+        let result = in_child(|| returned(unsafe { libc::personality(domain) }.into()));
+        facts.add(format!("call/personality {domain:x}"), result);
     }
 }

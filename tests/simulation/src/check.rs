@@ -1,8 +1,8 @@
-//! What must always hold, looked at after every step of a host.
+//! Safety invariants, checked after every step of a host.
 //!
-//! Each manager's replica is followed through its own store's watch, so that what is compared is
-//! exactly what was applied. The first replica to apply an entry writes the canon; all others must
-//! say the same of it.
+//! The checker follows each manager's store through a watch, so it compares exactly what was
+//! applied. The first replica to apply an entry adds it to the reference log; all other replicas
+//! must produce the same events for it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::engine::Sim;
 use crate::machine;
 use crate::world::{self, HostId, digest};
 
-/// States of the canon that are remembered, to compare snapshots with.
+/// Number of recent states that the reference log retains for comparison with snapshots.
 const STATES: usize = 4096;
 
 /// One manager's replica.
@@ -35,55 +35,55 @@ struct Replica {
     leadership: watch::Receiver<Leadership>,
     seen: u64,
     progress: Progress,
-    /// The voters, as it saw them in a term in which it leads.
+    /// The term and the set of voters, as last seen while this replica was the leader.
     voters: Option<(u64, BTreeSet<u64>)>,
 }
 
 struct Entry {
     digest: u64,
     events: usize,
-    /// Action, object and its version, of each event.
-    told: Vec<(i32, String, u64)>,
+    /// The expected watch events: action, object ID and version.
+    expected_watch: Vec<(i32, String, u64)>,
     state: Option<Arc<State>>,
     by: HostId,
 }
 
-/// All that is known of the cluster from outside.
+/// The history of the cluster as observed from outside.
 #[derive(Default)]
 pub struct Checker {
     replicas: BTreeMap<HostId, Replica>,
-    canon: BTreeMap<u64, Entry>,
-    /// Where the first replica was when it began to be followed: what is up to there, the canon
-    /// does not know.
+    reference_log: BTreeMap<u64, Entry>,
+    /// Index of the first replica when the checker began to follow it. The reference log has no
+    /// entries up to this index.
     origin: Option<u64>,
     leaders: BTreeMap<u64, HostId>,
     materials: BTreeMap<HostId, (NodeId, KeyMaterial)>,
-    founded: bool,
+    initialized: bool,
     started: BTreeMap<TaskId, HostId>,
-    /// Services that had an update that starts first.
+    /// Services that have had a start-first update order.
     start_first: BTreeSet<String>,
-    /// By raft ID: the newest term in which it said that it has a durable vote.
+    /// By Raft ID: the latest term for which the member reported a durable vote.
     votes: BTreeMap<u64, u64>,
-    /// By raft ID: what was committed when it became a learner.
+    /// By Raft ID: the commit index when the member became a learner.
     learners: BTreeMap<u64, u64>,
-    /// The newest revision of its assignments that each node had.
+    /// The latest assignment revision that each node has held.
     revisions: BTreeMap<NodeId, u64>,
-    /// Nodes that were taken out of the cluster.
+    /// Nodes that were removed from the cluster.
     removed: BTreeSet<String>,
-    /// No node may be taken for dead now, but these.
-    calm: Option<BTreeSet<String>>,
+    /// If set, only these nodes may be marked down.
+    allowed_down: Option<BTreeSet<String>>,
     ended: Vec<(u64, HostId, String)>,
-    complaint: Option<String>,
-    /// What was looked at.
+    violation: Option<String>,
+    /// Statistics of the checks.
     pub counts: Counts,
 }
 
-/// What was looked at.
+/// Statistics of the checks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Entries with events in the canon.
+    /// Entries with events in the reference log.
     pub entries: u64,
-    /// Entries compared with the canon.
+    /// Entries compared with the reference log.
     pub compared: u64,
     /// Whole states compared.
     pub states: u64,
@@ -95,29 +95,29 @@ thread_local! {
     static CHECKER: RefCell<Checker> = RefCell::default();
 }
 
-/// Looks at or changes what is known.
-pub fn with<T>(look: impl FnOnce(&mut Checker) -> T) -> T {
-    CHECKER.with(|checker| look(&mut checker.borrow_mut()))
+/// Calls `f` on the checker.
+pub fn with<T>(f: impl FnOnce(&mut Checker) -> T) -> T {
+    CHECKER.with(|checker| f(&mut checker.borrow_mut()))
 }
 
-/// Something is not as it must be.
-pub fn complain(reason: String) {
+/// Records an invariant violation. Only the first one is reported.
+pub fn report_violation(reason: String) {
     with(|checker| {
-        checker.complaint.get_or_insert(reason);
+        checker.violation.get_or_insert(reason);
     });
 }
 
-/// Somebody has made the cluster.
-pub fn made() {
-    with(|checker| checker.founded = true);
+/// Records that the cluster has been initialized.
+pub fn mark_initialized() {
+    with(|checker| checker.initialized = true);
 }
 
-/// Whether somebody has.
-pub fn founded() -> bool {
-    with(|checker| checker.founded)
+/// Returns whether the cluster has been initialized.
+pub fn initialized() -> bool {
+    with(|checker| checker.initialized)
 }
 
-/// The token for new managers or workers, as whoever adds a machine asks for it.
+/// Returns the current join token for managers or workers.
 pub fn token(manager: bool) -> Option<String> {
     let state = newest()?;
     let tokens = state.cluster()?.root_ca.as_ref()?.join_tokens.as_ref()?;
@@ -129,46 +129,46 @@ pub fn token(manager: bool) -> Option<String> {
     Some(token.clone())
 }
 
-/// A container is started.
+/// Records a container start, and checks that the task was never started before.
 pub fn started(host: HostId, task: &TaskId) {
     let before = with(|checker| checker.started.insert(task.clone(), host));
     if let Some(before) = before {
-        complain(format!(
-            "task {task} is started on h{host}, and was on h{before}"
+        report_violation(format!(
+            "task {task} was started on h{host} after it had been started on h{before}"
         ));
     }
 }
 
-/// Whether this node was taken out of the cluster.
+/// Returns whether the node was removed from the cluster.
 pub fn removed(node: &str) -> bool {
     with(|checker| checker.removed.contains(node))
 }
 
-/// From now on nothing is wrong but clocks: no node may be taken for dead.
-pub fn calm() {
-    with(|checker| checker.calm = Some(BTreeSet::new()));
+/// From now on, treats marking any node down as a violation. Only clock faults may remain.
+pub fn forbid_down_nodes() {
+    with(|checker| checker.allowed_down = Some(BTreeSet::new()));
 }
 
-/// This node may, whatever else is calm.
+/// Exempts a node from [`forbid_down_nodes`].
 pub fn may_be_down(node: &str) {
     with(|checker| {
-        if let Some(silent) = &mut checker.calm {
-            silent.insert(node.to_owned());
+        if let Some(allowed) = &mut checker.allowed_down {
+            allowed.insert(node.to_owned());
         }
     });
 }
 
-/// A process has ended by itself.
+/// Records that a process exited on its own.
 pub fn ended(host: HostId, why: String) {
     with(|checker| checker.ended.push((world::now(), host, why)));
 }
 
-/// Managers whose replica is followed.
+/// Returns the hosts whose manager is running.
 pub fn serving() -> Vec<HostId> {
     with(|checker| checker.replicas.keys().copied().collect())
 }
 
-/// Its process has ended.
+/// Stops following a host whose process has ended.
 pub fn gone(host: HostId) {
     with(|checker| {
         checker.replicas.remove(&host);
@@ -176,7 +176,7 @@ pub fn gone(host: HostId) {
     });
 }
 
-/// A manager's key and certificate, for clients.
+/// Returns a manager's key and certificate, for use by clients.
 pub fn material() -> Option<KeyMaterial> {
     let managers = crate::plan::managers();
     with(|checker| {
@@ -186,7 +186,7 @@ pub fn material() -> Option<KeyMaterial> {
     })
 }
 
-/// The newest state anybody has applied.
+/// Returns the most recent state among all replicas.
 pub fn newest() -> Option<Arc<State>> {
     with(|checker| {
         let replicas = checker.replicas.values();
@@ -196,7 +196,7 @@ pub fn newest() -> Option<Arc<State>> {
     })
 }
 
-/// Who leads, as they say themselves.
+/// Returns the host that claims leadership in the highest term.
 pub fn leader() -> Option<HostId> {
     with(|checker| {
         let leads = |replica: &Replica| {
@@ -211,7 +211,7 @@ pub fn leader() -> Option<HostId> {
     })
 }
 
-/// All replicas that run, for the comparison at the end.
+/// Returns the states of all running replicas, for the final comparison.
 pub fn states() -> Vec<(HostId, Arc<State>)> {
     with(|checker| {
         let replicas = checker.replicas.iter();
@@ -221,12 +221,12 @@ pub fn states() -> Vec<(HostId, Arc<State>)> {
     })
 }
 
-/// After a step of this host.
+/// Checks the invariants after a step of `host`.
 pub fn after_step(sim: &mut Sim, host: HostId) {
     let found = machine::node(host).and_then(|node| {
-        node.look(|member| {
+        node.with_membership(|member| {
             let raft = member.with_manager(|manager| Arc::clone(manager.raft()));
-            // A host that has joined anew is another node.
+            // A host that has rejoined has a new node ID.
             let node_id = member.identity.node_id();
             let is_known = |checker: &mut Checker| {
                 let known = checker.materials.get(&host);
@@ -238,13 +238,13 @@ pub fn after_step(sim: &mut Sim, host: HostId) {
         })
     });
     let raft = found.as_ref().and_then(|(raft, ..)| raft.clone());
-    let (complaint, voted, committed) = with(|checker| {
+    let (violation, voted, committed) = with(|checker| {
         let entries = checker.counts.entries;
         if let Some((.., (node_id, revision))) = &found {
-            checker.holds(host, node_id, *revision);
+            checker.check_revision(host, node_id, *revision);
         }
         match found {
-            // It is just changing; what is followed is followed on.
+            // The node is in transition; keep following its current replica, if any.
             None | Some((None, _, NodeRole::Manager, _)) => {}
             Some((None, _, NodeRole::Worker, _)) => {
                 checker.replicas.remove(&host);
@@ -263,10 +263,10 @@ pub fn after_step(sim: &mut Sim, host: HostId) {
         checker.follow(host);
         let voted = raft.is_some_and(|raft| checker.follow_raft(host, &raft));
         let committed = checker.counts.entries > entries;
-        (checker.complaint.take(), voted, committed)
+        (checker.violation.take(), voted, committed)
     });
-    if let Some(complaint) = complaint {
-        sim.fail(complaint);
+    if let Some(violation) = violation {
+        sim.fail(violation);
     }
     if voted {
         crate::plan::voted(sim, host);
@@ -276,8 +276,8 @@ pub fn after_step(sim: &mut Sim, host: HostId) {
     }
 }
 
-/// What a watch must say of an event. What the managers keep for themselves it does not tell.
-fn told(event: &Event) -> Option<(i32, String, u64)> {
+/// Returns the watch event expected for `event`, or `None` for manager-internal objects.
+fn expected_watch(event: &Event) -> Option<(i32, String, u64)> {
     let (old, new) = (event.before(), event.after());
     let action = match (&old, &new) {
         (None, _) => WatchAction::Create,
@@ -292,29 +292,29 @@ fn told(event: &Event) -> Option<(i32, String, u64)> {
     (!is_hidden).then(|| (action as i32, event.id().to_owned(), object.version()))
 }
 
-/// Whether a watch that was at `from` and is told of these events, up to `index`, was told of the
-/// one entry that comes next, and of all of it. `None` if `index` is no entry with events.
+/// Checks that a watch at index `from` received the next entry, `index`, and all of its events.
+/// Returns `None` if `index` is not an entry with visible events.
 pub fn watched(from: u64, index: u64, events: &[(i32, Object)]) -> Option<Result<(), String>> {
     with(|checker| {
-        let entry = checker.canon.get(&index);
-        let entry = entry.filter(|entry| !entry.told.is_empty())?;
-        let mut between = checker.canon.range(from + 1..index);
-        if let Some((skipped, _)) = between.find(|(_, entry)| !entry.told.is_empty()) {
+        let entry = checker.reference_log.get(&index);
+        let entry = entry.filter(|entry| !entry.expected_watch.is_empty())?;
+        let mut between = checker.reference_log.range(from + 1..index);
+        if let Some((skipped, _)) = between.find(|(_, entry)| !entry.expected_watch.is_empty()) {
             return Some(Err(format!("a watch skipped entry {skipped}")));
         }
         if index <= from {
-            return Some(Err(format!("a watch at {from} was told of {index}")));
+            return Some(Err(format!("a watch at index {from} received old entry {index}")));
         }
-        let heard = events
+        let received = events
             .iter()
             .map(|(action, object)| (*action, object.id().to_owned(), object.version()));
-        let heard: Vec<_> = heard.collect();
-        if heard == entry.told {
+        let received: Vec<_> = received.collect();
+        if received == entry.expected_watch {
             Some(Ok(()))
         } else {
             Some(Err(format!(
-                "a watch was told {heard:?} of entry {index}, which did {:?}",
-                entry.told
+                "a watch received {received:?} for entry {index}, expected {:?}",
+                entry.expected_watch
             )))
         }
     })
@@ -334,8 +334,8 @@ fn events_digest(events: &[Event]) -> u64 {
 }
 
 impl Checker {
-    fn complain(&mut self, reason: String) {
-        self.complaint.get_or_insert(reason);
+    fn report_violation(&mut self, reason: String) {
+        self.violation.get_or_insert(reason);
     }
 
     fn begin(&mut self, host: HostId, raft: &Arc<RaftNode>) {
@@ -363,7 +363,7 @@ impl Checker {
             if leadership.is_leader {
                 let first = *self.leaders.entry(leadership.term).or_insert(host);
                 if first != host {
-                    self.complain(format!(
+                    self.report_violation(format!(
                         "term {} has two leaders: h{first} and h{host}",
                         leadership.term
                     ));
@@ -381,7 +381,7 @@ impl Checker {
                 Err(WatchError::Lagged { .. } | WatchError::Closed) => {
                     let (state, watch) = replica.store.watch();
                     if state.index() < replica.seen {
-                        self.complain(format!(
+                        self.report_violation(format!(
                             "h{host} went back from {} to {}",
                             replica.seen,
                             state.index()
@@ -396,17 +396,17 @@ impl Checker {
         self.replicas.insert(host, replica);
     }
 
-    /// What an agent has taken it does not give back for something older.
-    fn holds(&mut self, host: HostId, node_id: &NodeId, revision: u64) {
-        // It has only just begun.
+    /// Checks that an agent's assignment revision never decreases.
+    fn check_revision(&mut self, host: HostId, node_id: &NodeId, revision: u64) {
+        // The agent has no assignments yet.
         if revision == 0 {
             return;
         }
         match self.revisions.get_mut(node_id) {
             Some(known) if *known > revision => {
                 let known = *known;
-                self.complain(format!(
-                    "h{host} had its assignments of revision {known}, and has those of {revision}"
+                self.report_violation(format!(
+                    "the assignments of h{host} went back from revision {known} to {revision}"
                 ));
             }
             Some(known) => *known = revision,
@@ -416,7 +416,7 @@ impl Checker {
         }
     }
 
-    /// What its raft member says of itself. Whether it has voted in a new term.
+    /// Checks the Raft member's votes and membership. Returns whether it voted in a new term.
     fn follow_raft(&mut self, host: HostId, raft: &RaftNode) -> bool {
         let now = raft.progress();
         let Some(replica) = self.replicas.get_mut(&host) else {
@@ -429,21 +429,21 @@ impl Checker {
         if now.membership != before.membership {
             self.follow_members(host, raft, now);
         }
-        // One that has only just begun says 0.
+        // A member that has just started reports term 0.
         if now.voted_term == before.voted_term || now.voted_term == 0 {
             return false;
         }
         let known = self.votes.insert(raft.raft_id(), now.voted_term);
         if let Some(known) = known.filter(|known| *known > now.voted_term) {
-            self.complain(format!(
-                "h{host} had a durable vote in term {known}, and has only one in term {}",
+            self.report_violation(format!(
+                "the durable vote of h{host} went back from term {known} to {}",
                 now.voted_term
             ));
         }
         before.voted_term != 0
     }
 
-    /// A member that becomes a voter has what was committed when it became a learner.
+    /// Checks that a new voter has all entries that were committed when it became a learner.
     fn follow_members(&mut self, host: HostId, raft: &RaftNode, now: Progress) {
         let Some(replica) = self.replicas.get_mut(&host) else {
             return;
@@ -469,8 +469,9 @@ impl Checker {
         for voter in voters.difference(&before) {
             let has = raft.matched(*voter).unwrap_or(0);
             if let Some(must) = self.learners.get(voter).filter(|must| has < **must) {
-                self.complain(format!(
-                    "h{host} makes raft member {voter} a voter that has the log up to {has}, and {must} was committed when it came"
+                self.report_violation(format!(
+                    "h{host} promoted Raft member {voter} to voter at index {has}, but {must} was \
+                     committed when it joined"
                 ));
                 return;
             }
@@ -481,19 +482,19 @@ impl Checker {
         let index = change.index;
         let found = events_digest(&change.events);
         world::trace(6, index, found);
-        if let Some((skipped, _)) = self.canon.range(seen + 1..index).next() {
+        if let Some((skipped, _)) = self.reference_log.range(seen + 1..index).next() {
             let skipped = *skipped;
-            self.complain(format!(
-                "h{host} applied nothing at {skipped}, where h{} did",
-                self.canon[&skipped].by
+            self.report_violation(format!(
+                "h{host} skipped entry {skipped}, which h{} applied",
+                self.reference_log[&skipped].by
             ));
         }
-        if let Some(entry) = self.canon.get(&index) {
+        if let Some(entry) = self.reference_log.get(&index) {
             self.counts.compared += 1;
             if entry.digest != found || entry.events != change.events.len() {
                 let by = entry.by;
-                self.complain(format!(
-                    "entry {index} did one thing on h{by} and another on h{host}: {:#?}",
+                self.report_violation(format!(
+                    "entry {index} had different effects on h{by} and h{host}: {:#?}",
                     change.events
                 ));
             }
@@ -502,12 +503,13 @@ impl Checker {
         if self.origin.is_some_and(|origin| index <= origin) {
             return;
         }
-        if let Some((newest, _)) = self.canon.last_key_value()
+        if let Some((newest, _)) = self.reference_log.last_key_value()
             && *newest > index
         {
             let newest = *newest;
-            self.complain(format!(
-                "h{host} applied something at {index}, where others that are at {newest} did nothing: {:#?}",
+            self.report_violation(format!(
+                "entry {index} had effects on h{host}, but none on replicas that are at {newest}: \
+                 {:#?}",
                 change.events
             ));
             return;
@@ -515,7 +517,7 @@ impl Checker {
         self.counts.entries += 1;
         for event in change.events.iter() {
             if let Err(reason) = check_event(event, index) {
-                self.complain(format!("at {index}: {reason}"));
+                self.report_violation(format!("at {index}: {reason}"));
             }
         }
         for event in change.events.iter() {
@@ -529,18 +531,18 @@ impl Checker {
             }
         }
         if let Err(reason) = check_state(&change.state, &self.start_first) {
-            self.complain(format!("after {index}: {reason}"));
+            self.report_violation(format!("after {index}: {reason}"));
         }
         let entry = Entry {
             digest: found,
             events: change.events.len(),
-            told: change.events.iter().filter_map(told).collect(),
+            expected_watch: change.events.iter().filter_map(expected_watch).collect(),
             state: Some(Arc::clone(&change.state)),
             by: host,
         };
-        self.canon.insert(index, entry);
-        if self.canon.len() > STATES
-            && let Some((_, old)) = self.canon.iter_mut().rev().nth(STATES)
+        self.reference_log.insert(index, entry);
+        if self.reference_log.len() > STATES
+            && let Some((_, old)) = self.reference_log.iter_mut().rev().nth(STATES)
         {
             old.state = None;
         }
@@ -562,10 +564,10 @@ impl Checker {
                 old: Some(old),
                 new: Some(new),
             } if !down(old) && down(new) => {
-                let silent = self.calm.as_ref();
-                if silent.is_some_and(|silent| !silent.contains(&new.id)) {
-                    self.complain(format!(
-                        "at {index}: node {}, which is heard, is taken for dead",
+                let allowed = self.allowed_down.as_ref();
+                if allowed.is_some_and(|allowed| !allowed.contains(&new.id)) {
+                    self.report_violation(format!(
+                        "at {index}: reachable node {} was marked down",
                         new.id
                     ));
                 }
@@ -574,24 +576,24 @@ impl Checker {
         }
     }
 
-    /// A state that came from a snapshot or from the log of an earlier life.
+    /// Compares a state restored from a snapshot or the on-disk log with the reference log.
     fn compare_whole(&mut self, host: HostId, state: &Arc<State>) {
-        let Some((index, entry)) = self.canon.range(..=state.index()).next_back() else {
+        let Some((index, entry)) = self.reference_log.range(..=state.index()).next_back() else {
             return;
         };
         let Some(known) = &entry.state else { return };
         self.counts.states += 1;
         if !same_objects(known, state) {
             let (index, by) = (*index, entry.by);
-            self.complain(format!(
-                "h{host} has another state at {} than h{by} had after {index}",
+            self.report_violation(format!(
+                "the state of h{host} at {} differs from that of h{by} at {index}",
                 state.index()
             ));
         }
     }
 }
 
-/// Whether two states hold the same.
+/// Returns whether two states contain the same objects.
 pub fn same_objects(one: &State, other: &State) -> bool {
     one.objects().eq(other.objects())
 }
@@ -611,7 +613,7 @@ fn check_event(event: &Event, index: u64) -> Result<(), String> {
             ));
         }
         if new.desired_state < old.desired_state {
-            return Err(format!("task {} is meant to run again", new.id));
+            return Err(format!("the desired state of task {} went back", new.id));
         }
         if !old.node_id.is_empty() && old.node_id != new.node_id {
             return Err(format!(
@@ -620,7 +622,7 @@ fn check_event(event: &Event, index: u64) -> Result<(), String> {
             ));
         }
         if is_terminal(old.state()) && old.status != new.status {
-            return Err(format!("the end of task {} was changed", new.id));
+            return Err(format!("the final status of task {} was changed", new.id));
         }
     }
     if let Some(new) = event.after()
@@ -681,7 +683,7 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
                     && !ports.insert((task.node_id.as_str(), port.protocol, port.published_port))
                 {
                     return Err(format!(
-                        "port {} of node {} is given out twice",
+                        "port {} of node {} is allocated twice",
                         port.published_port, task.node_id
                     ));
                 }
@@ -694,7 +696,7 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
         }
     }
     for ((service, slot, node), count) in slots {
-        // Two while an update starts first, also one that a later update has overtaken.
+        // A start-first update allows two tasks per slot, even after a later update supersedes it.
         if count > 1 + u32::from(start_first.contains(service)) {
             let tasks = state
                 .tasks_of_service(service)
@@ -702,7 +704,7 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
             let tasks: Vec<String> = tasks
                 .map(|task| {
                     format!(
-                        "{} {:?} to be {} of {:?} since {:?}",
+                        "{} {:?}, desired state {}, spec version {:?}, version {:?}",
                         task.id,
                         task.state(),
                         task.desired_state,
@@ -712,7 +714,8 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
                 })
                 .collect();
             return Err(format!(
-                "{count} tasks of service {service} are meant to run in slot {slot}{node}: {tasks:#?}"
+                "{count} tasks of service {service} have desired state running in slot \
+                 {slot}{node}: {tasks:#?}"
             ));
         }
     }
@@ -723,11 +726,11 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
             if !vnis.insert(subnet.vni) {
                 return Err(format!("VNI {} is held twice", subnet.vni));
             }
-            // Others may have the subnet of a network that only waits for its last tasks.
+            // The subnet of a network that is being removed may be reused.
             let pool = subnet.pool.as_ref().filter(|_| !network.removing);
             let Some(pool) = pool else { continue };
             let Some((from, to)) = range(&pool.subnet) else {
-                return Err(format!("subnet {} is none", pool.subnet));
+                return Err(format!("subnet {} is invalid", pool.subnet));
             };
             if subnets
                 .iter()
@@ -737,14 +740,14 @@ fn check_state(state: &State, start_first: &BTreeSet<String>) -> Result<(), Stri
             }
             subnets.push((from, to));
             if held.contains(&(network.id.as_str(), plain(&pool.gateway))) {
-                return Err(format!("the gateway {} was given out", pool.gateway));
+                return Err(format!("gateway address {} was allocated", pool.gateway));
             }
         }
     }
     Ok(())
 }
 
-/// A port that every node publishes leads to one service.
+/// Checks that each ingress port belongs to exactly one service.
 fn check_published(state: &State) -> Result<(), String> {
     let mut owners: BTreeMap<(i32, u32), &str> = BTreeMap::new();
     for service in state.services() {
@@ -755,7 +758,7 @@ fn check_published(state: &State) -> Result<(), String> {
             let owner = *owners.entry(key).or_insert(&service.id);
             if owner != service.id || port.published_port == 0 {
                 return Err(format!(
-                    "port {} of service {} is that of {owner}",
+                    "port {} of service {} is unassigned or already belongs to {owner}",
                     port.published_port, service.id
                 ));
             }
@@ -764,7 +767,7 @@ fn check_published(state: &State) -> Result<(), String> {
     Ok(())
 }
 
-/// All of a stack is of one deployment: clients give all of it another mark each time.
+/// Checks that all objects of a stack come from one deployment, identified by its `mark` label.
 fn check_stacks(state: &State) -> Result<(), String> {
     let services = state.services().map(|service| {
         let spec = service.spec.as_ref();
@@ -783,7 +786,7 @@ fn check_stacks(state: &State) -> Result<(), String> {
         let first = *marks.entry(stack).or_insert(mark);
         if first != mark {
             return Err(format!(
-                "{} is of deployment {mark}, and others of stack {stack} of {first}",
+                "{} is from deployment {mark}, but other objects of stack {stack} are from {first}",
                 annotations.name
             ));
         }
@@ -791,7 +794,7 @@ fn check_stacks(state: &State) -> Result<(), String> {
     Ok(())
 }
 
-/// What a service is to have in its containers is there.
+/// Checks that every secret that a service references exists.
 fn check_files(state: &State) -> Result<(), String> {
     for service in state.services() {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());

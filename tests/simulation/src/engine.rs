@@ -1,8 +1,8 @@
-//! The driver: hosts, their runtimes, and time that moves from event to event.
+//! The discrete-event engine: steps the hosts and advances simulated time.
 //!
-//! Each host is a current-thread runtime of its own on the one thread there is. A step lets a
-//! host run until its runtime would wait; when that wait is to end is its next timer. A crash drops
-//! the runtime, so every task of the host dies at an await. Time stands still within a step.
+//! Each host has its own current-thread tokio runtime, and all run on one thread. A step runs a
+//! host until its runtime would block; the blocking timeout becomes the host's next timer. A crash
+//! drops the runtime, which cancels each task at an await. Time does not advance within a step.
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -12,37 +12,37 @@ use std::task::{Context, Poll};
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::libc_seam;
 use crate::world::{self, Event, HostId, HostState, MICRO, MILLI};
 
-/// The wall clocks' time at the start: 2026-01-01.
+/// Initial wall clock time, 2026-01-01, in nanoseconds since the Unix epoch.
 const WALL_START: i64 = 1_767_225_600_000_000_000;
 
-/// One host, as its driver knows it.
+/// The engine's state for one host.
 struct Host {
     runtime: Option<Runtime>,
-    /// Of its random numbers.
+    /// State of the host's random number generator.
     random: u64,
     timer_version: u64,
     timer_at: Option<u64>,
-    /// How far its wall clock is ahead, nanoseconds.
+    /// Offset of the wall clock, in nanoseconds.
     skew: i64,
-    /// It does nothing until then: busy or stopped.
+    /// Time until which the host is busy or paused.
     busy_until: u64,
-    /// What a step costs it, nanoseconds.
+    /// Simulated CPU time of one step, in nanoseconds.
     step_cost: u64,
 }
 
-/// What is done after each step of a host.
+/// A callback that runs after each step of a host.
 type AfterStep = Box<dyn FnMut(&mut Sim, HostId)>;
 
 /// The whole simulation.
 pub struct Sim {
     hosts: Vec<Host>,
     seed: u64,
-    /// For faults and plans.
-    pub dice: Dice,
+    /// Random numbers for fault injection.
+    pub rng: Rng,
     after_step: Option<AfterStep>,
     failure: Option<String>,
     done: bool,
@@ -55,7 +55,7 @@ thread_local! {
     static PANIC: std::cell::RefCell<Option<String>> = const { std::cell::RefCell::new(None) };
 }
 
-/// Remembers the first panic of anybody: one is a failure of the seed.
+/// Installs a hook that records the first panic. Any panic fails the seed.
 fn watch_panics() {
     std::panic::set_hook(Box::new(|info| {
         if PANICKED.swap(true, Ordering::Relaxed) {
@@ -67,17 +67,17 @@ fn watch_panics() {
 }
 
 impl Sim {
-    /// A world without hosts. There is one in a process.
+    /// Creates a simulation without hosts. A process can have only one.
     pub fn new(seed: u64) -> Self {
         watch_panics();
         world::make(seed);
         libc_seam::set_clock(0, WALL_START);
-        libc_seam::swap_random(Dice::new(seed, "driver").word());
+        libc_seam::swap_random(Rng::new(seed, "driver").word());
         libc_seam::activate();
         Self {
             hosts: Vec::new(),
             seed,
-            dice: Dice::new(seed, "faults"),
+            rng: Rng::new(seed, "faults"),
             after_step: None,
             failure: None,
             done: false,
@@ -90,7 +90,7 @@ impl Sim {
         let id = self.hosts.len();
         self.hosts.push(Host {
             runtime: None,
-            random: Dice::new(self.seed, &format!("host {id}")).word(),
+            random: Rng::new(self.seed, &format!("host {id}")).word(),
             timer_version: 0,
             timer_at: None,
             skew: 0,
@@ -101,14 +101,14 @@ impl Sim {
         id
     }
 
-    /// What is done after each step of a host.
+    /// Sets the callback that runs after each step of a host.
     pub fn after_step(&mut self, check: impl FnMut(&mut Sim, HostId) + 'static) {
         self.after_step = Some(Box::new(check));
     }
 
     /// Starts a process on the host.
     pub fn boot(&mut self, host: HostId, main: impl Future<Output = ()> + Send + 'static) {
-        assert!(self.hosts[host].runtime.is_none(), "the host runs");
+        assert!(self.hosts[host].runtime.is_none(), "the host is already running");
         world::with(|world| {
             let state = &mut world.hosts[host];
             state.boot += 1;
@@ -129,7 +129,7 @@ impl Sim {
         });
     }
 
-    /// Starts something in the process that runs on the host; nothing happens if none does.
+    /// Spawns a task in the host's process. Does nothing if the host is down.
     pub fn spawn(&mut self, host: HostId, task: impl Future<Output = ()> + Send + 'static) {
         self.enter(host, |sim| {
             if let Some(runtime) = &sim.hosts[host].runtime {
@@ -139,7 +139,7 @@ impl Sim {
         world::with(|world| world.make_runnable(host));
     }
 
-    /// Ends the host's process as `kill -9` does or, with `power`, the whole machine.
+    /// Kills the host's process like `kill -9`. With `power`, also powers off the machine.
     pub fn crash(&mut self, host: HostId, power: bool) {
         let Some(runtime) = self.hosts[host].runtime.take() else {
             if power {
@@ -169,22 +169,22 @@ impl Sim {
         self.hosts[host].timer_at = None;
     }
 
-    /// Whether a process runs on the host.
+    /// Returns whether the host's process is running.
     pub fn is_up(&self, host: HostId) -> bool {
         self.hosts[host].runtime.is_some()
     }
 
-    /// Sets how far the host's wall clock is ahead (nanoseconds): a jump, if it was otherwise.
+    /// Sets the offset of the host's wall clock in nanoseconds. The clock jumps immediately.
     pub fn set_skew(&mut self, host: HostId, ahead: i64) {
         self.hosts[host].skew = ahead;
     }
 
-    /// Sets what a step costs the host (nanoseconds): how slow its processor is.
+    /// Sets the CPU time of one step in nanoseconds, to simulate a slow processor.
     pub fn set_step_cost(&mut self, host: HostId, cost: u64) {
         self.hosts[host].step_cost = cost;
     }
 
-    /// Stops the host for so long (nanoseconds); it goes on as if nothing had been.
+    /// Suspends the host for `nanos` nanoseconds, like SIGSTOP followed by SIGCONT.
     pub fn pause(&mut self, host: HostId, nanos: u64) {
         let until = world::now() + nanos;
         let busy = &mut self.hosts[host].busy_until;
@@ -200,37 +200,37 @@ impl Sim {
         }
     }
 
-    /// The seed has failed; only the first reason counts.
+    /// Fails the seed. Only the first reason is kept.
     pub fn fail(&mut self, reason: String) {
         self.failure.get_or_insert(reason);
     }
 
-    /// The seed is over.
+    /// Marks the seed as complete.
     pub fn done(&mut self) {
         self.done = true;
     }
 
-    /// Whether it has come to its end.
+    /// Returns whether the seed is complete.
     pub fn is_done(&self) -> bool {
         self.done
     }
 
-    /// The seed.
+    /// Returns the seed.
     pub fn seed(&self) -> u64 {
         self.seed
     }
 
-    /// Why the seed has failed.
+    /// Returns the reason why the seed failed, if it did.
     pub fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
-    /// Steps so far.
+    /// Returns the number of steps so far.
     pub fn steps(&self) -> u64 {
         self.steps
     }
 
-    /// Runs as the host: its time, its random numbers.
+    /// Calls `run` with the host's clock and random number stream installed.
     fn enter<T>(&mut self, host: HostId, run: impl FnOnce(&mut Self) -> T) -> T {
         let now = world::with(|world| {
             world.running = Some(host);
@@ -245,7 +245,7 @@ impl Sim {
         value
     }
 
-    /// Runs until a time, or until the seed fails.
+    /// Runs until the given time, or until the seed fails or completes.
     pub fn run_until(&mut self, until: u64) {
         while self.failure.is_none() && !self.done {
             let runnable = world::with(|world| std::mem::take(&mut world.runnable));
@@ -260,11 +260,11 @@ impl Sim {
                 world::with(|world| world.advance(until));
                 return;
             };
-            self.happen(event);
+            self.dispatch(event);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Timer { host, version } => {
                 if self.hosts[host].timer_version == version {
@@ -343,7 +343,7 @@ impl Sim {
     }
 }
 
-/// Wakes whom the world wants woken, then waits until the runtime has nothing to do.
+/// A future that fires the host's pending wakers and completes when its runtime is idle.
 struct UntilIdle {
     host: HostId,
 }

@@ -1,4 +1,4 @@
-//! The product's recording fakes, with the time that real work takes, and an eye on what is started.
+//! Wraps the agent's fake runtime to add realistic latencies and report task starts to the checker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,36 +13,36 @@ use swarm_agent::runtime::{
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
 
 use crate::check;
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::world::{self, HostId, MILLI};
 
-/// The program of jobs: it ends by itself, most often well.
+/// The image used by jobs. Its containers exit on their own, and succeed four times out of five.
 pub const JOB_IMAGE: &str = "registry.example/job";
-/// How long it works, on average.
-const WORKS_FOR: u64 = 800 * MILLI;
+/// Mean run time of a job's container, in nanoseconds.
+const JOB_DURATION: u64 = 800 * MILLI;
 
-/// Containers of one host.
+/// The container runtime of one host.
 pub struct SimRuntime {
     host: HostId,
     inner: Arc<FakeRuntime>,
-    dice: Mutex<Dice>,
+    rng: Mutex<Rng>,
 }
 
 impl SimRuntime {
-    /// For the host.
+    /// Creates the runtime for `host`.
     pub fn shared(seed: u64, host: HostId, inner: Arc<FakeRuntime>) -> Arc<dyn Runtime> {
         let boot = world::with(|world| world.hosts[host].boot);
         Arc::new(Self {
             host,
             inner,
-            dice: Mutex::new(Dice::new(seed, &format!("runtime {host} {boot}"))),
+            rng: Mutex::new(Rng::new(seed, &format!("runtime {host} {boot}"))),
         })
     }
 
     async fn takes(&self, millis: u64) {
-        // Nobody reads it, and it would grow for ever.
+        // The call log is unused here and would grow without bound.
         self.inner.change(|state| state.calls.clear());
-        let nanos = self.dice.lock().around(millis * MILLI);
+        let nanos = self.rng.lock().around(millis * MILLI);
         world::sleep(nanos).await;
     }
 }
@@ -88,8 +88,8 @@ impl Runtime for SimRuntime {
         });
         if is_job {
             let (nanos, fails) = {
-                let mut dice = self.dice.lock();
-                (dice.around(WORKS_FOR), dice.once_in(5))
+                let mut rng = self.rng.lock();
+                (rng.around(JOB_DURATION), rng.once_in(5))
             };
             tokio::select! {
                 biased;

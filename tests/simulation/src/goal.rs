@@ -1,6 +1,6 @@
-//! What must be true once faults have ended: every service as it was asked for, on nodes that are
-//! there, and every node holding exactly what the state says. Written from the object model alone,
-//! not with the code that is tested.
+//! The convergence check, applied after all faults have ended: every service matches its spec, and
+//! every node runs exactly what the state assigns to it. Written from the object model alone, so it
+//! shares no logic with the code under test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn live<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = 
     tasks.filter(|task| !is_terminal(task.state()))
 }
 
-/// What is still missing, in one sentence.
+/// Describes the first difference from the desired state, or returns `None` if converged.
 pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
     if let Some(node) = plan::stale(state).first() {
         return Some(format!(
@@ -44,7 +44,7 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
         }
     }
     if let Some(task) = live(state.tasks()).find(|task| state.service(&task.service_id).is_none()) {
-        return Some(format!("task {} of a removed service lives", task.id));
+        return Some(format!("task {} of a removed service is still live", task.id));
     }
     None
 }
@@ -69,7 +69,7 @@ fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<Str
     for task in live(state.tasks_of_service(&service.id)) {
         if task.state() != TaskState::Running || task.desired_state != TaskState::Running as i32 {
             return Some(format!(
-                "task {} of {name} is {:?}, to be {}: {:?}",
+                "task {} of {name} is {:?}, desired state {}: {:?}",
                 task.id,
                 task.state(),
                 task.desired_state,
@@ -80,7 +80,7 @@ fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<Str
         }
         if task.spec_version != service.spec_version && of_older_spec(task, spec) {
             return Some(format!(
-                "task {} of {name} is of an older spec; the update: {:?}",
+                "task {} of {name} has an outdated spec; update status: {:?}",
                 task.id, service.update_status
             ));
         }
@@ -89,7 +89,7 @@ fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<Str
             .is_none_or(|node| !fits(spec, node))
         {
             return Some(format!(
-                "task {} of {name} runs where the service must not",
+                "task {} of {name} runs on a node that violates its constraints",
                 task.id
             ));
         }
@@ -104,14 +104,14 @@ fn service_missing(state: &State, service: &Service, nodes: usize) -> Option<Str
     }
     if places.len() != wanted {
         return Some(format!(
-            "{} tasks of {name} run, not {wanted}",
+            "{} tasks of {name} are running, expected {wanted}",
             places.len()
         ));
     }
     None
 }
 
-/// Each place of the last run of a job has a task that has ended well, and nothing goes on.
+/// Checks that a job's last run has a completed task for each slot or node, and no live task.
 fn job_missing(
     state: &State,
     service: &Service,
@@ -125,7 +125,7 @@ fn job_missing(
         return Some(format!("run {} of job {name} is {run:?}", run.number));
     }
     if let Some(task) = live(state.tasks_of_service(&service.id)).next() {
-        return Some(format!("task {} of job {name} goes on", task.id));
+        return Some(format!("task {} of job {name} is still live", task.id));
     }
     let tasks = state.tasks_of_service(&service.id);
     let done = tasks.filter(|task| task.run == run.number && task.state() == TaskState::Complete);
@@ -135,10 +135,10 @@ fn job_missing(
     });
     let done: BTreeSet<String> = done.collect();
     let place = places.find(|place| !done.contains(place))?;
-    Some(format!("no task of job {name} has ended well at {place}"))
+    Some(format!("no task of job {name} completed for slot or node {place}"))
 }
 
-/// The one kind of constraint that clients use: any host but this one.
+/// Evaluates the only kind of constraint that the workload uses: `node.hostname != NAME`.
 fn fits(spec: &ServiceSpec, node: &Node) -> bool {
     let placement = spec.task.as_ref().and_then(|task| task.placement.as_ref());
     let hostname = node.description.as_ref().map(|known| &*known.hostname);
@@ -148,7 +148,8 @@ fn fits(spec: &ServiceSpec, node: &Node) -> bool {
     constraints.all(|constraint| constraint.strip_prefix("node.hostname != ") != hostname)
 }
 
-/// What a container that runs can follow replaces no task (ARCHITECTURE.md, "How managers decide").
+/// Returns whether the task's spec is outdated. Ignores the restart policy and constraints, which
+/// can change without replacing tasks.
 fn of_older_spec(task: &Task, spec: &ServiceSpec) -> bool {
     let seen = |spec: Option<&TaskSpec>| {
         let mut spec = spec.cloned().unwrap_or_default();
@@ -162,7 +163,7 @@ fn of_older_spec(task: &Task, spec: &ServiceSpec) -> bool {
     seen(task.spec.as_deref()) != seen(spec.task.as_deref())
 }
 
-/// A container has the newest value of each of its secrets and configs.
+/// Checks that a container has the latest value of each of its secrets and configs.
 fn file_missing(state: &State, task: &Task, held: &[ContainerFile]) -> Option<String> {
     let spec = task.spec.as_ref()?.container.as_ref()?;
     let secrets = spec.secrets.iter().map(|file| {
@@ -178,7 +179,7 @@ fn file_missing(state: &State, task: &Task, held: &[ContainerFile]) -> Option<St
         if !held.iter().any(|held| Some(&held.data) == data) {
             let (task, file) = (&task.id, &file.name);
             return Some(format!(
-                "task {task} has not got the newest value of {file}"
+                "task {task} does not have the latest value of {file}"
             ));
         }
     }
@@ -187,9 +188,9 @@ fn file_missing(state: &State, task: &Task, held: &[ContainerFile]) -> Option<St
 
 fn node_missing(state: &State, machine: &Machine) -> Option<String> {
     let host = machine.host;
-    let id = machine::node(host)?.look(|member| member.identity.node_id().to_string())?;
+    let id = machine::node(host)?.with_membership(|member| member.identity.node_id().to_string())?;
     let Some(node) = state.node(&id) else {
-        return Some(format!("the state knows no node of h{host}"));
+        return Some(format!("the state has no node for h{host}"));
     };
     let status = node.status.as_ref().map(|status| status.state());
     if status != Some(NodeState::Ready) {
@@ -200,7 +201,7 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         return Some(format!("h{host} is not active"));
     }
     if spec.desired_role() != node.role() {
-        return Some(format!("h{host} has not got the role it is to have"));
+        return Some(format!("h{host} does not have its desired role"));
     }
     let tasks: Vec<&Arc<Task>> = live(state.tasks_on_node(&id)).collect();
     let held = machine.runtime.state();
@@ -209,19 +210,20 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         .iter()
         .filter(|(_, container)| matches!(container.state, ContainerState::Running { .. }));
     let running: BTreeSet<&str> = running.map(|(task, _)| task.as_str()).collect();
-    let meant: BTreeSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
-    if running != meant {
+    let expected: BTreeSet<&str> = tasks.iter().map(|task| task.id.as_str()).collect();
+    if running != expected {
         let state = tasks.iter().map(|task| {
             let status = task.status.as_ref();
             let error = status.map_or("", |status| status.err.as_str());
             (task.state(), error)
         });
         let state: Vec<_> = state.collect();
-        let views = machine::node(host)?.look(|member| format!("{:?}", member.agent.tasks()));
+        let views = machine::node(host)?.with_membership(|member| format!("{:?}", member.agent.tasks()));
         let session = machine::node(host)?
-            .look(|member| format!("{:?}", member.agent.session().borrow().last_error));
+            .with_membership(|member| format!("{:?}", member.agent.session().borrow().last_error));
         return Some(format!(
-            "h{host} runs {running:?}, and is to run {meant:?}, which are {state:?}; its agent says {views:?}, session {session:?}"
+            "h{host} runs {running:?}, but should run {expected:?}, which are {state:?}; its \
+             agent reports {views:?}, session {session:?}"
         ));
     }
     for task in &tasks {
@@ -239,10 +241,10 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         .chain(node.ingress.as_ref().filter(|_| state.publishes()))
         .map(|attachment| attachment.network_id.as_str())
         .collect();
-    let told: BTreeSet<&str> = kernel.networks.keys().map(|id| id.as_str()).collect();
-    if told != networks {
+    let present: BTreeSet<&str> = kernel.networks.keys().map(|id| id.as_str()).collect();
+    if present != networks {
         return Some(format!(
-            "h{host} holds networks {told:?}, and is to hold {networks:?}"
+            "h{host} holds networks {present:?}, but should hold {networks:?}"
         ));
     }
     for (network, view) in &kernel.networks {
@@ -278,7 +280,7 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
         }
         if rows != wanted {
             return Some(format!(
-                "the table of network {network} on h{host} is {rows:?}, and must be {wanted:?}"
+                "the table of network {network} on h{host} is {rows:?}, expected {wanted:?}"
             ));
         }
     }

@@ -1,9 +1,9 @@
-//! The few libc calls through which time, randomness and waiting enter a process, answered by the
-//! simulation while it runs, and by the kernel otherwise.
+//! Overrides the libc functions for time, randomness and blocking. The simulation serves them while
+//! it is active; otherwise they go to the kernel.
 //!
-//! A symbol of the executable wins over libc's, for std, tokio, ring and everybody else, so nothing
-//! above needs to know. State is kept in atomics because these are called from anywhere, also
-//! while the world is borrowed. Knows hosts only as "who runs now": the engine switches.
+//! Symbols in the executable take precedence over libc's, so std, tokio and ring need no changes.
+//! State is in atomics, because these functions can be called while the world is borrowed. It
+//! describes only the currently running host; the engine swaps it between steps.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -11,17 +11,17 @@ use std::task::Waker;
 
 use libc::{c_int, c_long, c_uint, c_void, size_t, ssize_t};
 
-/// Whether the simulation answers.
+/// Whether the simulation is active.
 static ACTIVE: AtomicBool = AtomicBool::new(false);
-/// Simulated nanoseconds since the start, for the host that runs now.
+/// Simulated nanoseconds since the start.
 static MONOTONIC: AtomicU64 = AtomicU64::new(0);
-/// What its wall clock shows at simulated time 0, nanoseconds since 1970.
+/// The running host's wall clock at simulated time 0, in nanoseconds since the Unix epoch.
 static WALL: AtomicI64 = AtomicI64::new(0);
-/// The state of its random numbers.
+/// State of the running host's random number generator.
 static RANDOM: AtomicU64 = AtomicU64::new(0);
-/// Random bytes handed out in all, for the trace.
+/// Total number of random bytes generated, for the trace.
 static DRAWN: AtomicU64 = AtomicU64::new(0);
-/// `eventfd`s made by runtimes, a bit each: writes to them wake nobody who is not awake anyway.
+/// Bitmap of the runtimes' `eventfd`s. Writes to them are dropped, since no thread blocks on them.
 static EVENT_FDS: [AtomicU64; 64] = [const { AtomicU64::new(0) }; 64];
 
 thread_local! {
@@ -33,41 +33,41 @@ thread_local! {
     } };
 }
 
-/// How the running host's runtime waits.
+/// The parking state of the running host's runtime.
 struct Park {
     stepping: Cell<bool>,
-    /// It would wait: for so many milliseconds, or for ever (-1).
+    /// The timeout with which the runtime would block, in milliseconds; -1 means indefinitely.
     idle: Cell<Option<i32>>,
     turns: Cell<u64>,
     /// Wakes the future that the step waits for.
     root: RefCell<Option<Waker>>,
 }
 
-/// A host that looks for events this often within one step at one time never waits.
+/// Limit of `epoll_wait` calls per step. A host that exceeds it is in a busy loop.
 const TURNS_MAX: u64 = 100_000;
 
-/// From now on the simulation answers, on this thread.
+/// Activates the simulated clock and random numbers.
 pub fn activate() {
     ACTIVE.store(true, Relaxed);
 }
 
-/// Who runs now: the time, and what the wall clock showed at time 0.
+/// Sets the simulated time, and the running host's wall clock at time 0.
 pub fn set_clock(now: u64, wall: i64) {
     MONOTONIC.store(now, Relaxed);
     WALL.store(wall, Relaxed);
 }
 
-/// Exchanges the state of the random numbers.
+/// Replaces the state of the random number generator and returns the old state.
 pub fn swap_random(state: u64) -> u64 {
     RANDOM.swap(state, Relaxed)
 }
 
-/// Random bytes handed out so far.
+/// Returns the number of random bytes generated so far.
 pub fn drawn() -> u64 {
     DRAWN.load(Relaxed)
 }
 
-/// A step begins.
+/// Marks the start of a step.
 pub fn begin_step() {
     PARK.with(|park| {
         park.stepping.set(true);
@@ -76,7 +76,7 @@ pub fn begin_step() {
     });
 }
 
-/// A step has ended: how long its runtime would wait (milliseconds, -1 for ever).
+/// Ends a step and returns the runtime's blocking timeout (milliseconds, -1 for indefinitely).
 pub fn end_step() -> Option<i32> {
     let (idle, waker) = PARK.with(|park| {
         park.stepping.set(false);
@@ -86,7 +86,7 @@ pub fn end_step() -> Option<i32> {
     idle
 }
 
-/// Whether the running host has nothing to do now. If not, `waker` is woken when it is so.
+/// Returns whether the running host is idle. If not, `waker` is woken once it is.
 pub fn idle_or_wake(waker: &Waker) -> bool {
     PARK.with(|park| {
         if park.idle.get().is_some() {
@@ -100,7 +100,7 @@ pub fn idle_or_wake(waker: &Waker) -> bool {
     })
 }
 
-/// The machine's own monotonic clock, in nanoseconds: for measuring the simulator.
+/// Reads the real monotonic clock in nanoseconds, to measure the simulator's speed.
 pub fn real_nanos() -> u64 {
     let mut at = libc::timespec {
         tv_sec: 0,
@@ -124,7 +124,7 @@ pub fn real_nanos() -> u64 {
     at.tv_sec.unsigned_abs() * 1_000_000_000 + at.tv_nsec.unsigned_abs()
 }
 
-/// The next of a stream of numbers (SplitMix64).
+/// Advances a SplitMix64 generator and returns its next value.
 pub fn next_random(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut word = *state;
@@ -162,7 +162,7 @@ fn abort(message: &str) -> ! {
 
 fn result(value: c_long) -> c_long {
     if (-4095..0).contains(&value) {
-        // SAFETY: errno's place is this thread's own.
+        // SAFETY: `__errno_location` returns a valid pointer to this thread's errno.
         unsafe { *libc::__errno_location() = (-value) as c_int };
         return -1;
     }
@@ -174,42 +174,42 @@ mod raw {
 
     #[cfg(target_arch = "x86_64")]
     pub unsafe fn syscall6(number: c_long, args: [c_long; 6]) -> c_long {
-        let answer: c_long;
-        // SAFETY: the kernel's calling convention; what the call does is the caller's matter.
+        let ret: c_long;
+        // SAFETY: the kernel's calling convention; the caller vouches for the call itself.
         unsafe {
             std::arch::asm!(
                 "syscall",
-                inlateout("rax") number => answer,
+                inlateout("rax") number => ret,
                 in("rdi") args[0], in("rsi") args[1], in("rdx") args[2],
                 in("r10") args[3], in("r8") args[4], in("r9") args[5],
                 lateout("rcx") _, lateout("r11") _,
                 options(nostack),
             );
         }
-        answer
+        ret
     }
 
     #[cfg(target_arch = "aarch64")]
     pub unsafe fn syscall6(number: c_long, args: [c_long; 6]) -> c_long {
-        let answer: c_long;
-        // SAFETY: the kernel's calling convention; what the call does is the caller's matter.
+        let ret: c_long;
+        // SAFETY: the kernel's calling convention; the caller vouches for the call itself.
         unsafe {
             std::arch::asm!(
                 "svc 0",
-                in("x8") number, inlateout("x0") args[0] => answer,
+                in("x8") number, inlateout("x0") args[0] => ret,
                 in("x1") args[1], in("x2") args[2], in("x3") args[3],
                 in("x4") args[4], in("x5") args[5],
                 options(nostack),
             );
         }
-        answer
+        ret
     }
 }
 
-// ---- What replaces libc's ----
+// ---- libc overrides ----
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, at: *mut libc::timespec) -> c_int {
     if ACTIVE.load(Relaxed) {
@@ -219,35 +219,35 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, at: *mut libc::ti
                 + monotonic.cast_signed())
             .max(0)
             .unsigned_abs(),
-            // A machine that has been up for a while.
+            // Start the monotonic clock at an uptime of 1000 s.
             _ => monotonic + 1_000_000_000_000,
         };
-        // SAFETY: the caller gives a place for one timespec.
+        // SAFETY: the caller passes a writable timespec.
         unsafe {
             (*at).tv_sec = (nanos / 1_000_000_000).cast_signed();
             (*at).tv_nsec = (nanos % 1_000_000_000).cast_signed();
         }
         return 0;
     }
-    // SAFETY: passed on as it came.
-    let answer = unsafe {
+    // SAFETY: the caller's arguments are forwarded unchanged.
+    let ret = unsafe {
         raw::syscall6(
             libc::SYS_clock_gettime,
             [c_long::from(clock), at as c_long, 0, 0, 0, 0],
         )
     };
-    result(answer) as c_int
+    result(ret) as c_int
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn gettimeofday(at: *mut libc::timeval, _zone: *mut c_void) -> c_int {
     let mut now = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: `now` is ours, `at` is a place for one timeval.
+    // SAFETY: `now` is a local, and the caller passes a writable timeval in `at`.
     unsafe {
         clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
         (*at).tv_sec = now.tv_sec;
@@ -257,14 +257,14 @@ pub unsafe extern "C" fn gettimeofday(at: *mut libc::timeval, _zone: *mut c_void
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buf: *mut c_void, len: size_t, flags: c_uint) -> ssize_t {
     if ACTIVE.load(Relaxed) {
         return fill(buf, len);
     }
-    // SAFETY: passed on as it came.
-    let answer = unsafe {
+    // SAFETY: the caller's arguments are forwarded unchanged.
+    let ret = unsafe {
         raw::syscall6(
             libc::SYS_getrandom,
             [
@@ -277,13 +277,13 @@ pub unsafe extern "C" fn getrandom(buf: *mut c_void, len: size_t, flags: c_uint)
             ],
         )
     };
-    result(answer) as ssize_t
+    result(ret) as ssize_t
 }
 
-/// libc's is variadic; in both calling conventions that are supported a caller cannot tell.
+/// libc's `syscall` is variadic. Fixed arguments are ABI-compatible on both supported targets.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(
     number: c_long,
@@ -297,12 +297,12 @@ pub unsafe extern "C" fn syscall(
     if number == libc::SYS_getrandom && ACTIVE.load(Relaxed) {
         return fill(a as *mut c_void, b.cast_unsigned() as size_t) as c_long;
     }
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     result(unsafe { raw::syscall6(number, [a, b, c, d, e, f]) })
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn epoll_wait(
     fd: c_int,
@@ -317,7 +317,7 @@ pub unsafe extern "C" fn epoll_wait(
             }
             park.turns.set(park.turns.get() + 1);
             if park.turns.get() > TURNS_MAX {
-                abort("a host is busy without end");
+                abort("a host is in a busy loop");
             }
             if timeout != 0 {
                 park.idle.set(Some(timeout));
@@ -328,12 +328,12 @@ pub unsafe extern "C" fn epoll_wait(
             true
         });
     if simulated {
-        // No host has a real file to wait for.
+        // Simulated hosts have no real file descriptors to wait for.
         return 0;
     }
     // epoll_pwait with no mask is epoll_wait, on every architecture.
-    // SAFETY: passed on as it came.
-    let answer = unsafe {
+    // SAFETY: the caller's arguments are forwarded unchanged.
+    let ret = unsafe {
         raw::syscall6(
             libc::SYS_epoll_pwait,
             [
@@ -346,14 +346,14 @@ pub unsafe extern "C" fn epoll_wait(
             ],
         )
     };
-    result(answer) as c_int
+    result(ret) as c_int
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn eventfd(initial: c_uint, flags: c_int) -> c_int {
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     let fd = result(unsafe {
         raw::syscall6(
             libc::SYS_eventfd2,
@@ -374,7 +374,7 @@ fn event_bit(fd: c_int) -> Option<(&'static AtomicU64, u64)> {
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, buf: *const c_void, len: size_t) -> ssize_t {
     if let Some((word, bit)) = event_bit(fd)
@@ -382,8 +382,8 @@ pub unsafe extern "C" fn write(fd: c_int, buf: *const c_void, len: size_t) -> ss
     {
         return len.cast_signed();
     }
-    // SAFETY: passed on as it came.
-    let answer = unsafe {
+    // SAFETY: the caller's arguments are forwarded unchanged.
+    let ret = unsafe {
         raw::syscall6(
             libc::SYS_write,
             [
@@ -396,22 +396,22 @@ pub unsafe extern "C" fn write(fd: c_int, buf: *const c_void, len: size_t) -> ss
             ],
         )
     };
-    result(answer) as ssize_t
+    result(ret) as ssize_t
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(fd: c_int) -> c_int {
     if let Some((word, bit)) = event_bit(fd) {
         word.fetch_and(!bit, Relaxed);
     }
-    // SAFETY: passed on as it came.
+    // SAFETY: the caller's arguments are forwarded unchanged.
     result(unsafe { raw::syscall6(libc::SYS_close, [c_long::from(fd), 0, 0, 0, 0, 0]) }) as c_int
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pthread_create(
     thread: *mut libc::pthread_t,
@@ -420,8 +420,8 @@ pub unsafe extern "C" fn pthread_create(
     arg: *mut c_void,
 ) -> c_int {
     if ACTIVE.load(Relaxed) {
-        // One thread is what makes a run repeatable, and nothing in it needs another.
-        abort("somebody starts a thread");
+        // Determinism requires a single thread, and no simulated code needs another.
+        abort("simulated code tried to start a thread");
     }
     type Real = unsafe extern "C" fn(
         *mut libc::pthread_t,
@@ -429,17 +429,17 @@ pub unsafe extern "C" fn pthread_create(
         extern "C" fn(*mut c_void) -> *mut c_void,
         *mut c_void,
     ) -> c_int;
-    // SAFETY: libc's own has this signature, and is given what came.
+    // SAFETY: libc's function has this signature, and the arguments are forwarded unchanged.
     unsafe {
         let real = libc::dlsym(libc::RTLD_NEXT, c"pthread_create".as_ptr());
         std::mem::transmute::<*mut c_void, Real>(real)(thread, attr, start, arg)
     }
 }
 
-/// A machine has one processor: what is spread over several would need threads.
+/// Reports a single CPU, so that code does not start threads to work in parallel.
 ///
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sched_getaffinity(
     process: libc::pid_t,
@@ -449,14 +449,14 @@ pub unsafe extern "C" fn sched_getaffinity(
     if !ACTIVE.load(Relaxed) {
         let args = [c_long::from(process), size as c_long, processors as c_long];
         let [process, size, processors] = args;
-        // SAFETY: passed on as it came.
+        // SAFETY: the caller's arguments are forwarded unchanged.
         let written = result(unsafe {
             raw::syscall6(
                 libc::SYS_sched_getaffinity,
                 [process, size, processors, 0, 0, 0],
             )
         });
-        // The kernel says how many bytes it has written.
+        // The system call returns a byte count, but the libc wrapper returns 0.
         return written.min(0) as c_int;
     }
     // SAFETY: the caller gives `size` writable bytes.

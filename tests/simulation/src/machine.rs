@@ -1,4 +1,4 @@
-//! One simulated machine: what it keeps when its process ends, and what its process does.
+//! A simulated machine: the state that outlives its process, and the `swarmd` process itself.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,29 +26,29 @@ use swarm_raft::{RaftTiming, Repeats};
 use tokio::sync::mpsc;
 
 use crate::check;
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::fakes::SimRuntime;
 use crate::net::ip_of;
-use crate::seams::{DiskMood, SimNet};
+use crate::seams::{DiskFaults, SimNet};
 use crate::world::{self, HostId, SECOND};
 
-/// Mean of the time after which a message of raft comes once more, if it does. Nanoseconds.
+/// Mean delay of a duplicated Raft message, in nanoseconds.
 const REPEATED_AFTER: u64 = SECOND / 2;
-/// Between two attempts to join.
-const JOIN_AGAIN: Duration = Duration::from_millis(700);
-/// Between two looks of whoever runs the machine at whether its node is in the cluster.
-const LOOK: Duration = Duration::from_secs(1);
-/// How long a node may have a session after it was removed: longer than it takes to hear of it.
+/// Delay between attempts to join.
+const JOIN_RETRY: Duration = Duration::from_millis(700);
+/// Interval at which the simulated operator checks that the node is in the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a removed node may keep its session; longer than the removal takes to propagate.
 pub const REMOVED_AFTER: u64 = 3 * SECOND;
 
-/// What survives a process.
+/// The state of a machine that outlives its process.
 pub struct Machine {
-    /// Which one.
+    /// The machine's host ID.
     pub host: HostId,
-    /// Its disk, for everything that the product syncs.
+    /// The disk for all synced data.
     pub disk: MemoryDisk,
-    /// How that is.
-    pub mood: Arc<DiskMood>,
+    /// The faults currently injected into the disk.
+    pub disk_faults: Arc<DiskFaults>,
     /// Its containers.
     pub runtime: Arc<FakeRuntime>,
     /// Its networks.
@@ -56,18 +56,18 @@ pub struct Machine {
     seed: u64,
 }
 
-/// What a new process is to do if it is in no cluster.
+/// How a process enters the cluster if it is not a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Begin {
-    /// Make one.
-    Found,
-    /// Enter it as a manager.
+pub enum EntryMode {
+    /// Initializes the cluster.
+    Init,
+    /// Joins as a manager.
     Manager,
-    /// Enter it as a worker.
+    /// Joins as a worker.
     Worker,
 }
 
-/// host:port of a machine's API.
+/// Returns the host:port of a machine's API.
 pub fn addr_of(host: HostId) -> String {
     SocketAddr::new(ip_of(host), API_PORT).to_string()
 }
@@ -76,12 +76,12 @@ thread_local! {
     static NODES: RefCell<BTreeMap<HostId, Arc<Node>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The node that runs on the host.
+/// Returns the node that runs on the host, if any.
 pub fn node(host: HostId) -> Option<Arc<Node>> {
     NODES.with(|nodes| nodes.borrow().get(&host).cloned())
 }
 
-/// Drops what is left of a process that is being killed.
+/// Drops the node of a process that is being killed.
 pub fn forget(host: HostId) {
     let node = NODES.with(|nodes| nodes.borrow_mut().remove(&host));
     drop(node);
@@ -125,14 +125,14 @@ impl Host for SimHost {
 }
 
 impl Machine {
-    /// A new one.
+    /// Creates a machine with an empty disk.
     pub fn new(seed: u64, host: HostId) -> Arc<Self> {
-        let mood = DiskMood::new(Dice::new(seed, &format!("disk {host}")));
+        let disk_faults = DiskFaults::new(Rng::new(seed, &format!("disk {host}")));
         let fuse = Arc::new(Fuse::default());
         let machine = Arc::new(Self {
             host,
-            disk: MemoryDisk::new(mood.clone()),
-            mood,
+            disk: MemoryDisk::new(disk_faults.clone()),
+            disk_faults,
             runtime: FakeRuntime::new(Arc::clone(&fuse)),
             dataplane: FakeDataplane::new(fuse),
             seed,
@@ -141,10 +141,10 @@ impl Machine {
         machine
     }
 
-    /// What a power cut does to it.
-    pub fn lose_power(&self, dice: &mut Dice) {
+    /// Applies a power cut: loses unsynced data, containers and networks.
+    pub fn lose_power(&self, rng: &mut Rng) {
         self.disk
-            .crash(&mut |most| dice.between(0, most as u64) as usize);
+            .crash(&mut |most| rng.between(0, most as u64) as usize);
         self.runtime.change(|state| state.containers.clear());
         self.dataplane.change(|state| {
             state.sandboxes.clear();
@@ -152,7 +152,7 @@ impl Machine {
         });
     }
 
-    /// Makes it a new machine at the same address.
+    /// Erases all state, as if a new machine had taken the same address.
     pub fn wipe(&self) {
         self.disk.wipe();
         let _ = std::fs::remove_dir_all(self.dir());
@@ -161,24 +161,24 @@ impl Machine {
         self.dataplane.change(|state| *state = Default::default());
     }
 
-    /// Its raft log is lost, or was moved away; certificate and agent are what they were.
+    /// Deletes the Raft directory, but keeps the certificate and the agent's store.
     pub fn lose_log(&self) -> io::Result<()> {
         self.disk.remove_dir(&self.dir().join("raft"))
     }
 
-    /// Certificate and settings are plain files, small and replaced whole.
+    /// Returns the data directory. The certificate and settings in it are real files.
     fn dir(&self) -> PathBuf {
         PathBuf::from(format!("h{}", self.host))
     }
 
-    /// The process `swarmd`, and whoever tells it to enter a cluster.
-    pub async fn run(self: Arc<Self>, begin: Begin) {
+    /// Runs `swarmd`, together with a simulated operator who keeps the node in the cluster.
+    pub async fn run(self: Arc<Self>, begin: EntryMode) {
         let host = self.host;
         if let Err(error) = self.serve(begin).await {
-            tracing::warn!("the process ends: {error:#}");
+            tracing::warn!("the process exited: {error:#}");
             check::ended(host, format!("{error:#}"));
         }
-        // From outside, so that all of it is gone at once.
+        // Crash the host from the engine, so that all its tasks end at once.
         let boot = world::with(|world| world.hosts[host].boot);
         world::call_at(world::now(), move |sim| {
             if world::with(|world| world.hosts[host].boot) == boot {
@@ -205,25 +205,26 @@ impl Machine {
             attachments: Default::default(),
             containers: None,
             volumes: Arc::new(NoVolumes),
-            remote: Default::default(),
+            docker_tls: Default::default(),
             relay: Default::default(),
             dataplane: Arc::clone(&self.dataplane) as Arc<dyn Dataplane>,
         }
     }
 
-    /// Time for slow processors, and snapshots often enough that they matter. The seed decides.
+    /// Returns Raft settings derived from the seed: timeouts that tolerate slow hosts, frequent
+    /// snapshots and duplicated messages.
     fn tune(&self) -> Tune {
-        let mut dice = Dice::new(self.seed, "raft");
-        let snapshot_interval = dice.between(40, 400);
-        let kept_entries = dice.between(0, 100);
-        let repeated = [0, 0, 20, 5][dice.below(4) as usize];
+        let mut rng = Rng::new(self.seed, "raft");
+        let snapshot_interval = rng.between(40, 400);
+        let kept_entries = rng.between(0, 100);
+        let repeated = [0, 0, 20, 5][rng.below(4) as usize];
         let boot = world::with(|world| world.hosts[self.host].boot);
-        let dice = Dice::new(self.seed, &format!("repeats {} {boot}", self.host));
-        let dice = Mutex::new(dice);
+        let rng = Rng::new(self.seed, &format!("repeats {} {boot}", self.host));
+        let rng = Mutex::new(rng);
         let repeats = Repeats::new(move || {
-            let mut dice = dice.lock();
-            let again = dice.once_in(repeated);
-            again.then(|| Duration::from_nanos(dice.around(REPEATED_AFTER)))
+            let mut rng = rng.lock();
+            let again = rng.once_in(repeated);
+            again.then(|| Duration::from_nanos(rng.around(REPEATED_AFTER)))
         });
         Arc::new(move |config| {
             config.timing = RaftTiming {
@@ -237,32 +238,32 @@ impl Machine {
         })
     }
 
-    async fn serve(&self, begin: Begin) -> anyhow::Result<()> {
+    async fn serve(&self, begin: EntryMode) -> anyhow::Result<()> {
         let (fatal, mut reason) = mpsc::channel(1);
         let node = Node::new(self.environment(), ManagerSlot::default(), fatal);
         NODES.with(|nodes| nodes.borrow_mut().insert(self.host, Arc::clone(&node)));
-        let held = node.hold().await;
-        node.resume(held).await.context("resuming")?;
+        let guard = node.lock().await;
+        node.resume(guard).await.context("resuming")?;
         tokio::select! {
             why = reason.recv() => anyhow::bail!(why.unwrap_or_default()),
             () = self.operate(&node, begin) => Ok(()),
         }
     }
 
-    /// What whoever runs the machine does: sees to it that its node is in the cluster.
-    async fn operate(&self, node: &Node, begin: Begin) {
+    /// Acts as the operator: keeps the node in the cluster, and rejoins after a removal.
+    async fn operate(&self, node: &Node, begin: EntryMode) {
         loop {
-            self.be_member(node, begin).await;
-            // Nobody reads it, and it would grow for ever.
+            self.ensure_membership(node, begin).await;
+            // The call log is unused here and would grow without bound.
             self.dataplane.change(|state| state.calls.clear());
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn be_member(&self, node: &Node, begin: Begin) {
+    async fn ensure_membership(&self, node: &Node, begin: EntryMode) {
         let addr = ip_of(self.host).to_string();
         let removed = || {
-            let id = node.look(|member| member.identity.node_id().to_string());
+            let id = node.with_membership(|member| member.identity.node_id().to_string());
             id.is_some_and(|id| check::removed(&id))
         };
         if removed() {
@@ -270,11 +271,11 @@ impl Machine {
             if removed()
                 && let Err(status) = node.leave(true).await
             {
-                tracing::info!(%status, "not out of the cluster yet");
+                tracing::info!(%status, "leaving the cluster failed");
             }
         }
-        while node.look(|_| ()).is_none() {
-            let entered = if begin == Begin::Found && !check::founded() {
+        while node.with_membership(|_| ()).is_none() {
+            let entered = if begin == EntryMode::Init && !check::initialized() {
                 let request = InitRequest {
                     advertise_addr: addr.clone(),
                     default_addr_pool: vec!["10.0.0.0/16".to_owned()],
@@ -282,10 +283,10 @@ impl Machine {
                     ..Default::default()
                 };
                 let made = node.init(request).await;
-                made.map(|_| check::made())
+                made.map(|_| check::mark_initialized())
             } else {
                 let request = JoinClusterRequest {
-                    token: check::token(begin != Begin::Worker).unwrap_or_default(),
+                    token: check::token(begin != EntryMode::Worker).unwrap_or_default(),
                     remotes: crate::plan::manager_addrs(self.host),
                     advertise_addr: addr.clone(),
                     ..Default::default()
@@ -293,8 +294,8 @@ impl Machine {
                 node.join(request).await.map(|_| ())
             };
             if let Err(status) = entered {
-                tracing::info!(%status, "not in a cluster yet");
-                tokio::time::sleep(JOIN_AGAIN).await;
+                tracing::info!(%status, "init or join failed; retrying");
+                tokio::time::sleep(JOIN_RETRY).await;
             }
         }
     }

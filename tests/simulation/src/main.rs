@@ -1,14 +1,14 @@
 //! `sim`: the deterministic simulation. See `docs/simulation.md`.
 
 mod check;
-mod dice;
+mod rng;
 mod engine;
 mod fakes;
 mod goal;
 mod libc_seam;
 mod log;
 mod machine;
-mod museum;
+mod bug_injection;
 mod net;
 mod plan;
 mod runner;
@@ -24,67 +24,67 @@ use clap::Parser;
 use crate::engine::Sim;
 use crate::world::SECOND;
 
-/// Runs seeds of the simulation: a whole cluster each, with everything that can go wrong.
+/// Runs the deterministic simulation. Each seed simulates a whole cluster under random faults.
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// "museum": put back each known bug and see whether it is caught.
+    /// "museum": inject each known bug in turn and check that it is caught.
     what: Option<What>,
-    /// Put back this bug (docs/museum.md).
+    /// Inject this bug (see docs/museum.md).
     #[arg(long)]
     bug: Option<String>,
-    /// Of the museum, this bug only.
+    /// With "museum", test only this bug.
     #[arg(long)]
     only: Option<String>,
-    /// Run this seed alone, and say more of it.
+    /// Run only this seed, and print its statistics.
     #[arg(long)]
     seed: Option<u64>,
-    /// Run so many seeds (20; 1 with --twice; 1000 at most for each bug of the museum).
+    /// Number of seeds (default 20; 1 with --twice; up to 1000 per bug with "museum").
     #[arg(long)]
     seeds: Option<u64>,
-    /// The first of them.
+    /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Begin no seed after so many minutes.
+    /// Start no more seeds after this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// Processes at once.
+    /// Number of parallel processes.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Run the seed, or the first ones, twice, and compare.
+    /// Run each seed twice and check that the traces match.
     #[arg(long)]
     twice: bool,
-    /// Name each seed that passed.
+    /// Also print the seeds that pass.
     #[arg(long)]
     verbose: bool,
     /// Run this seed in this process.
     #[arg(long, hide = true)]
     one: Option<u64>,
-    /// Managers (0: by the seed).
+    /// Number of managers (0: derived from the seed).
     #[arg(long, default_value_t = 0)]
     managers: usize,
-    /// Machines besides (by the seed if not given).
+    /// Number of workers (default: derived from the seed).
     #[arg(long)]
     agents: Option<usize>,
-    /// Simulated seconds with faults.
-    #[arg(long, default_value_t = TROUBLE)]
+    /// Duration of fault injection, in simulated seconds.
+    #[arg(long, default_value_t = FAULT_SECONDS)]
     trouble: u64,
-    /// What to log, as in RUST_LOG; "info" if nothing is said.
+    /// Log filter, as in RUST_LOG; "info" if no value is given.
     #[arg(long, num_args = 0..=1, default_missing_value = "info")]
     log: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum What {
-    /// Each known bug in turn.
+    /// Inject each known bug in turn.
     Museum,
 }
 
-/// Simulated seconds with faults in one seed.
-const TROUBLE: u64 = 60;
+/// Default duration of fault injection, in simulated seconds.
+const FAULT_SECONDS: u64 = 60;
 
 impl Args {
-    /// What makes a seed what it is.
-    fn passed_on(&self) -> Vec<String> {
+    /// Returns the arguments that affect a seed's outcome, for child processes and replays.
+    fn seed_args(&self) -> Vec<String> {
         let mut words = Vec::new();
         if self.managers != 0 {
             words.extend(["--managers".to_owned(), self.managers.to_string()]);
@@ -92,7 +92,7 @@ impl Args {
         if let Some(agents) = self.agents {
             words.extend(["--agents".to_owned(), agents.to_string()]);
         }
-        if self.trouble != TROUBLE {
+        if self.trouble != FAULT_SECONDS {
             words.extend(["--trouble".to_owned(), self.trouble.to_string()]);
         }
         if let Some(bug) = &self.bug {
@@ -102,33 +102,33 @@ impl Args {
     }
 }
 
-/// Set in a process whose address space is laid out as always.
-const PLAIN: &str = "SWARM_SIM_PLAIN";
+/// Environment variable that marks a process as already re-executed without ASLR.
+const REEXECUTED: &str = "SWARM_SIM_PLAIN";
 
-/// Starts this program again with nothing in its surroundings that differs from run to run.
-fn make_plain() -> Option<ExitCode> {
-    if std::env::var_os(PLAIN).is_some() {
+/// Re-executes this program without ASLR and with an empty environment, for determinism.
+fn reexec_without_aslr() -> Option<ExitCode> {
+    if std::env::var_os(REEXECUTED).is_some() {
         return None;
     }
-    // SAFETY: changes nothing but a flag of this process.
+    // SAFETY: this only changes a flag of this process.
     unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) };
     let error = Command::new("/proc/self/exe")
         .arg0("sim")
         .args(std::env::args_os().skip(1))
         .env_clear()
-        .env(PLAIN, "1")
+        .env(REEXECUTED, "1")
         .exec();
-    eprintln!("sim: starting again: {error}");
+    eprintln!("sim: cannot re-execute: {error}");
     Some(ExitCode::FAILURE)
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
     if let Some(seed) = args.one.or(if args.twice { None } else { args.seed }) {
-        return make_plain().unwrap_or_else(|| one(&args, seed));
+        return reexec_without_aslr().unwrap_or_else(|| one(&args, seed));
     }
     if args.what == Some(What::Museum) {
-        return museum::run(&args);
+        return bug_injection::run(&args);
     }
     if args.twice {
         let first = args.seed.unwrap_or(args.first);
@@ -148,43 +148,43 @@ fn one(args: &Args, seed: u64) -> ExitCode {
     }
     log::start(args.log.as_deref());
     if let Some(bug) = &args.bug
-        && let Err(reason) = museum::put_back(bug)
+        && let Err(reason) = bug_injection::inject(bug)
     {
         eprintln!("sim: {reason}");
         return ExitCode::FAILURE;
     }
-    // On a thread of its own, whose hash seeds nobody has drawn from yet, logging or not.
+    // Use a new thread, whose hash seeds are still undrawn whether or not logging is enabled.
     let failed = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().stack_size(STACK);
         let running = thread.spawn_scoped(scope, || {
             let failed = simulate(args, seed);
             let _ = std::fs::remove_dir_all(&directory);
-            // Hosts are not ended one by one, nor is this thread: the process is.
-            // SAFETY: ends the process; what was printed is written.
+            // Exit directly, without dropping the hosts or joining this thread.
+            // SAFETY: `_exit` ends the process, and all output has been written.
             unsafe { libc::_exit(i32::from(failed)) }
         });
         running.map(std::thread::ScopedJoinHandle::join)
     });
-    eprintln!("sim: no thread: {:?}", failed.is_err());
+    eprintln!("sim: the simulation thread failed; spawn error: {:?}", failed.is_err());
     ExitCode::FAILURE
 }
 
-/// Bytes; tasks are polled deeply nested.
+/// Stack size in bytes. Large, because the futures are deeply nested.
 const STACK: usize = 64 << 20;
 
-/// Whether the seed has failed.
+/// Runs one seed, prints its verdict and returns whether it failed.
 fn simulate(args: &Args, seed: u64) -> bool {
     let began = libc_seam::real_nanos();
     let mut sim = Sim::new(seed);
     let size = plan::Size {
         managers: args.managers,
         agents: args.agents.unwrap_or(usize::MAX),
-        trouble: args.trouble * SECOND,
+        fault_duration: args.trouble * SECOND,
     };
     plan::make(&mut sim, seed, size);
     sim.run_until(args.trouble * SECOND + 600 * SECOND);
     if !sim.is_done() && sim.failure().is_none() {
-        sim.fail("the plan did not come to its end".to_owned());
+        sim.fail("the scenario did not complete in time".to_owned());
     }
     let simulated = world::now();
     let (hash, traced) = world::with(|world| world.trace_hash());

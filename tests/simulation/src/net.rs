@@ -1,10 +1,10 @@
-//! The network between hosts: streams of bytes, in order, with everything that TCP cannot hide.
+//! A simulated TCP network: ordered byte streams, with the faults that applications can observe.
 //!
-//! Delay with a long tail, loss (a retransmission's delay, as TCP shows it), one-way and two-way
-//! cuts (data waits and arrives after the cut, in order, or never; its sender gives up as with
-//! TCP_USER_TIMEOUT), resets in mid-stream, a bandwidth, hosts that die with or without their
-//! kernel. A stream is two pipes; what is written goes on its way in segments, and each arrival is
-//! one event of the world.
+//! It models long-tailed latency, packet loss (as retransmission delay), bandwidth, mid-stream
+//! resets, process crashes, power loss, and one-way or two-way partitions. During a partition, data
+//! is held until the link heals or the sender times out, as with `TCP_USER_TIMEOUT`.
+//!
+//! A connection consists of two pipes. Data travels in segments, and each arrival is one event.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,83 +15,83 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::world::{self, Event, HostId, MICRO, MILLI, SECOND, World, digest};
 
-/// Bytes written and not yet read at the other end: sockets' buffers on both sides.
+/// Limit of unread bytes per pipe, which models the socket buffers of both sides.
 const WINDOW: usize = 512 << 10;
-/// The first retransmission of TCP, and the first of a connection request.
+/// Initial retransmission timeout for data, in nanoseconds. `SYN_RETRY` is the same for a SYN.
 const RETRANSMIT: u64 = 200 * MILLI;
 const SYN_RETRY: u64 = SECOND;
 const SYN_RETRIES: u32 = 6;
-/// Connections that wait to be accepted.
+/// Size of a listener's accept queue.
 const BACKLOG: usize = 1024;
-/// Bytes in a nanosecond times 1000: 1 Gbit/s.
+/// Bandwidth in bytes per microsecond: 1 Gbit/s.
 const BANDWIDTH: u64 = 125;
 
-/// What the network does next.
+/// A scheduled network event.
 pub enum NetEvent {
     /// The next segment of a pipe arrives.
     Arrive { pipe: usize },
-    /// The sender hears that so many bytes were taken.
-    Taken { pipe: usize, bytes: usize },
+    /// The sender learns that the receiver has read `bytes` bytes.
+    WindowUpdate { pipe: usize, bytes: usize },
     /// A connection request arrives.
-    Ask { conn: usize, attempt: u32 },
-    /// Its answer arrives.
-    Answer { conn: usize, accepted: bool },
-    /// One end hears that the connection is no more.
+    Syn { conn: usize, attempt: u32 },
+    /// The response to a connection request arrives.
+    SynReply { conn: usize, accepted: bool },
+    /// A reset arrives at one side.
     Reset { conn: usize, side: usize },
-    /// The sender of a pipe has waited long enough for the kernel at the other end to have taken what
-    /// it knows as `stuck`.
+    /// The sender's acknowledgement timeout expires. Resets the connection if `stuck` still
+    /// applies.
     GiveUp { pipe: usize, stuck: Stuck },
 }
 
-/// Why nobody has told the sender that its data has arrived.
+/// The reason why a sender has not received an acknowledgement.
 #[derive(Clone, Copy)]
 pub enum Stuck {
-    /// It has not: what was to arrive at this time is still on its way.
+    /// The segment that was due at this time is held by a partition.
     Data { at: u64 },
-    /// What tells it is lost.
-    Answers,
-    /// There is no kernel.
+    /// The return path is partitioned.
+    Acks,
+    /// The receiving machine is powered off.
     Dead,
 }
 
-/// How a line between two hosts is, one way.
+/// One direction of the link between two hosts.
 #[derive(Clone, Debug)]
-pub struct Line {
-    /// Nothing passes.
+pub struct Link {
+    /// Whether the link is partitioned.
     pub cut: bool,
-    /// Mean of the delay, nanoseconds.
+    /// Mean latency in nanoseconds.
     pub delay: u64,
-    /// Chance in a million that a segment has to be sent again.
+    /// Probability that a segment must be retransmitted, in parts per million.
     pub loss: u64,
     waiting: Vec<usize>,
 }
 
-/// All of it.
+/// The state of the whole network.
 pub struct Fabric {
-    dice: Dice,
-    lines: BTreeMap<(HostId, HostId), Line>,
+    rng: Rng,
+    links: BTreeMap<(HostId, HostId), Link>,
     listeners: BTreeMap<(HostId, u16), Listening>,
     conns: Vec<Conn>,
     pipes: Vec<Pipe>,
     held: BTreeMap<usize, Vec<NetEvent>>,
     holds: usize,
-    /// What has passed.
+    /// Traffic statistics.
     pub counts: Counts,
 }
 
-/// What has passed.
+/// Traffic statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     /// Segments that arrived.
     pub segments: u64,
-    /// Bytes in them.
+    /// Bytes that arrived.
     pub bytes: u64,
-    /// Connections asked for.
+    /// Connection attempts.
     pub connections: u64,
-    /// Resets told.
+    /// Resets delivered.
     pub resets: u64,
 }
 
@@ -102,7 +102,7 @@ struct Listening {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    Asking,
+    Connecting,
     Refused,
     TimedOut,
     Open,
@@ -115,11 +115,11 @@ struct Conn {
     phase: Phase,
     opening: Option<Waker>,
     reset: [bool; 2],
-    /// The end was dropped by its program.
+    /// Whether the application has closed each side.
     closed: [bool; 2],
 }
 
-/// Pipe 2n carries from connection n's side 0 to side 1, pipe 2n+1 back.
+/// One direction of a connection. Pipe 2n runs from side 0 of connection n to side 1; 2n+1 back.
 #[derive(Default)]
 struct Pipe {
     flight: VecDeque<(u64, Piece)>,
@@ -141,8 +141,8 @@ enum Piece {
 impl Fabric {
     pub fn new(seed: u64) -> Self {
         Self {
-            dice: Dice::new(seed, "network"),
-            lines: BTreeMap::new(),
+            rng: Rng::new(seed, "network"),
+            links: BTreeMap::new(),
             listeners: BTreeMap::new(),
             conns: Vec::new(),
             pipes: Vec::new(),
@@ -152,15 +152,15 @@ impl Fabric {
         }
     }
 
-    /// The line from one host to another.
-    pub fn line(&mut self, from: HostId, to: HostId) -> &mut Line {
-        let dice = &mut self.dice;
-        self.lines.entry((from, to)).or_insert_with(|| Line {
+    /// Returns the link from one host to another, creating it if necessary.
+    pub fn link(&mut self, from: HostId, to: HostId) -> &mut Link {
+        let rng = &mut self.rng;
+        self.links.entry((from, to)).or_insert_with(|| Link {
             cut: false,
             delay: if from == to {
                 15 * MICRO
             } else {
-                dice.between(80 * MICRO, 700 * MICRO)
+                rng.between(80 * MICRO, 700 * MICRO)
             },
             loss: 0,
             waiting: Vec::new(),
@@ -169,19 +169,19 @@ impl Fabric {
 
     fn delay(&mut self, from: HostId, to: HostId) -> u64 {
         let (mean, loss) = {
-            let line = self.line(from, to);
-            (line.delay, line.loss)
+            let link = self.link(from, to);
+            (link.delay, link.loss)
         };
-        let mut delay = mean / 2 + self.dice.around(mean / 2);
+        let mut delay = mean / 2 + self.rng.around(mean / 2);
         let mut again = RETRANSMIT;
-        while self.dice.ppm(loss) && again < 10 * SECOND {
+        while self.rng.ppm(loss) && again < 10 * SECOND {
             delay += again;
             again *= 2;
         }
         delay
     }
 
-    /// Connections that are open now at both ends.
+    /// Returns the connections that are open on both sides.
     pub fn open(&self) -> Vec<usize> {
         (0..self.conns.len())
             .filter(|conn| {
@@ -191,18 +191,18 @@ impl Fabric {
             .collect()
     }
 
-    /// Whether the host is one of a connection's ends.
+    /// Returns whether the host is an endpoint of the connection.
     pub fn is_end(&self, conn: usize, host: HostId) -> bool {
         self.conns[conn].hosts.contains(&host)
     }
 
-    /// Bytes that were sent and not yet read.
+    /// Returns the number of bytes that were sent but not yet read.
     pub fn outstanding(&self) -> usize {
         self.pipes.iter().map(|pipe| pipe.outstanding).sum()
     }
 }
 
-/// The address of a host.
+/// Returns the IP address of a host.
 pub fn ip_of(host: HostId) -> IpAddr {
     let host = host as u32 + 1;
     IpAddr::V4(Ipv4Addr::from(
@@ -215,17 +215,17 @@ fn host_of(world: &World, ip: IpAddr) -> Option<HostId> {
 }
 
 impl World {
-    /// Cuts or mends the line from one host to another. What waits at a cut goes on when it is mended.
+    /// Partitions or heals the link from one host to another. Healing releases the held events.
     pub fn set_cut(&mut self, from: HostId, to: HostId, cut: bool) {
-        let line = self.fabric.line(from, to);
-        line.cut = cut;
+        let link = self.fabric.link(from, to);
+        link.cut = cut;
         if cut {
             return;
         }
-        for hold in std::mem::take(&mut line.waiting) {
+        for hold in std::mem::take(&mut link.waiting) {
             for event in self.fabric.held.remove(&hold).unwrap_or_default() {
-                // Retransmissions have backed off by then.
-                let at = self.now() + self.fabric.dice.below(2 * SECOND);
+                // Add a delay, because retransmissions have backed off during the partition.
+                let at = self.now() + self.fabric.rng.below(2 * SECOND);
                 self.schedule(at, Event::Net(event));
             }
         }
@@ -235,7 +235,7 @@ impl World {
         let hold = self.fabric.holds;
         self.fabric.holds += 1;
         self.fabric.held.insert(hold, vec![event]);
-        self.fabric.line(from, to).waiting.push(hold);
+        self.fabric.link(from, to).waiting.push(hold);
     }
 
     fn pass(&mut self, from: HostId, to: HostId, event: NetEvent) {
@@ -243,27 +243,27 @@ impl World {
         self.schedule(at, Event::Net(event));
     }
 
-    /// The ends of a pipe: who writes, who reads.
+    /// Returns the writing and the reading host of a pipe.
     fn ends(&self, pipe: usize) -> (HostId, HostId) {
         let conn = &self.fabric.conns[pipe / 2];
         (conn.hosts[pipe % 2], conn.hosts[1 - pipe % 2])
     }
 
-    /// Whether the program that had this end still runs.
+    /// Returns whether the process that owns this side of the connection is still running.
     fn alive(&self, conn: usize, side: usize) -> bool {
         let conn = &self.fabric.conns[conn];
         let host = &self.hosts[conn.hosts[side]];
         host.up && host.boot == conn.boots[side]
     }
 
-    /// Carries out an event of the network.
+    /// Processes a network event.
     pub fn net(&mut self, event: NetEvent) {
         match event {
             NetEvent::Arrive { pipe } => self.arrive(pipe),
-            NetEvent::Taken { pipe, bytes } => {
+            NetEvent::WindowUpdate { pipe, bytes } => {
                 let (writer, reader) = self.ends(pipe);
-                if self.fabric.line(reader, writer).cut {
-                    return self.hold(reader, writer, NetEvent::Taken { pipe, bytes });
+                if self.fabric.link(reader, writer).cut {
+                    return self.hold(reader, writer, NetEvent::WindowUpdate { pipe, bytes });
                 }
                 let state = &mut self.fabric.pipes[pipe];
                 state.outstanding = state.outstanding.saturating_sub(bytes);
@@ -273,14 +273,14 @@ impl World {
                     self.wake(writer, waker);
                 }
             }
-            NetEvent::Ask { conn, attempt } => self.ask(conn, attempt),
-            NetEvent::Answer { conn, accepted } => {
+            NetEvent::Syn { conn, attempt } => self.receive_syn(conn, attempt),
+            NetEvent::SynReply { conn, accepted } => {
                 let [client, server] = self.fabric.conns[conn].hosts;
-                if self.fabric.line(server, client).cut {
-                    return self.hold(server, client, NetEvent::Answer { conn, accepted });
+                if self.fabric.link(server, client).cut {
+                    return self.hold(server, client, NetEvent::SynReply { conn, accepted });
                 }
                 let state = &mut self.fabric.conns[conn];
-                if state.phase == Phase::Asking {
+                if state.phase == Phase::Connecting {
                     state.phase = if accepted {
                         Phase::Open
                     } else {
@@ -291,8 +291,8 @@ impl World {
             }
             NetEvent::Reset { conn, side } => {
                 let [at, from] = [side, 1 - side].map(|side| self.fabric.conns[conn].hosts[side]);
-                if self.fabric.line(from, at).cut {
-                    // Resets are not sent again; whoever writes next gets another.
+                if self.fabric.link(from, at).cut {
+                    // Resets are not retransmitted; the next write triggers a new one.
                     return;
                 }
                 self.reset(conn, side);
@@ -304,7 +304,7 @@ impl World {
                         let front = self.fabric.pipes[pipe].flight.front();
                         front.is_some_and(|(front, _)| *front == at)
                     }
-                    Stuck::Answers => self.fabric.line(to, from).cut,
+                    Stuck::Acks => self.fabric.link(to, from).cut,
                     Stuck::Dead => true,
                 };
                 if still {
@@ -315,8 +315,8 @@ impl World {
     }
 
     fn may_give_up(&mut self, pipe: usize, stuck: Stuck) {
-        let patience = u64::try_from(swarm_identity::UNACKNOWLEDGED_MAX.as_nanos());
-        let at = self.now() + patience.unwrap_or(u64::MAX);
+        let timeout = u64::try_from(swarm_identity::UNACKNOWLEDGED_MAX.as_nanos());
+        let at = self.now() + timeout.unwrap_or(u64::MAX);
         self.schedule(at, Event::Net(NetEvent::GiveUp { pipe, stuck }));
     }
 
@@ -329,19 +329,19 @@ impl World {
         }
     }
 
-    fn ask(&mut self, conn: usize, attempt: u32) {
+    fn receive_syn(&mut self, conn: usize, attempt: u32) {
         let [client, server] = self.fabric.conns[conn].hosts;
-        if !self.alive(conn, 0) || self.fabric.conns[conn].phase != Phase::Asking {
+        if !self.alive(conn, 0) || self.fabric.conns[conn].phase != Phase::Connecting {
             return;
         }
-        if self.fabric.line(client, server).cut || !self.hosts[server].powered {
+        if self.fabric.link(client, server).cut || !self.hosts[server].powered {
             if attempt >= SYN_RETRIES {
                 self.fabric.conns[conn].phase = Phase::TimedOut;
                 return self.opened(conn);
             }
             let at = self.now() + (SYN_RETRY << attempt);
             let attempt = attempt + 1;
-            return self.schedule(at, Event::Net(NetEvent::Ask { conn, attempt }));
+            return self.schedule(at, Event::Net(NetEvent::Syn { conn, attempt }));
         }
         let port = self.fabric.conns[conn].port;
         let accepted = match self.fabric.listeners.get_mut(&(server, port)) {
@@ -357,7 +357,7 @@ impl World {
             _ => false,
         };
         self.trace(2, conn as u64, u64::from(accepted));
-        self.pass(server, client, NetEvent::Answer { conn, accepted });
+        self.pass(server, client, NetEvent::SynReply { conn, accepted });
     }
 
     fn arrive(&mut self, pipe: usize) {
@@ -368,7 +368,7 @@ impl World {
             Some((at, _)) if *at <= now => *at,
             _ => return,
         };
-        if self.fabric.line(from, to).cut {
+        if self.fabric.link(from, to).cut {
             self.may_give_up(pipe, Stuck::Data { at });
             return self.hold(from, to, NetEvent::Arrive { pipe });
         }
@@ -376,7 +376,7 @@ impl World {
             return;
         }
         if !self.alive(conn, to_side) || self.fabric.conns[conn].closed[to_side] {
-            // Nobody reads here any more: a kernel that runs says so, to each segment.
+            // The socket is closed. A running kernel responds to each segment with a reset.
             self.fabric.pipes[pipe].flight.clear();
             if self.hosts[to].powered {
                 let side = from_side;
@@ -386,8 +386,8 @@ impl World {
             }
             return;
         }
-        if self.fabric.line(to, from).cut {
-            self.may_give_up(pipe, Stuck::Answers);
+        if self.fabric.link(to, from).cut {
+            self.may_give_up(pipe, Stuck::Acks);
         }
         let mut words = (0, 0);
         let mut waker = None;
@@ -412,14 +412,14 @@ impl World {
         if let Some(waker) = waker {
             self.wake(to, waker);
         }
-        // Segments that waited together arrive one after the other.
+        // Schedule the next segment in flight.
         if let Some((at, _)) = self.fabric.pipes[pipe].flight.front() {
             let at = *at;
             self.schedule(at, Event::Net(NetEvent::Arrive { pipe }));
         }
     }
 
-    /// One end hears that the connection is no more.
+    /// Delivers a reset to one side of a connection.
     pub fn reset(&mut self, conn: usize, side: usize) {
         if self.fabric.conns[conn].reset[side] || !self.alive(conn, side) {
             return;
@@ -435,7 +435,7 @@ impl World {
         }
     }
 
-    /// Breaks an open connection in mid-stream: what is on its way is lost, each end hears of it in its time.
+    /// Breaks a connection: drops the data in flight and sends a reset to each side.
     pub fn break_connection(&mut self, conn: usize) {
         let hosts = self.fabric.conns[conn].hosts;
         for side in [0, 1] {
@@ -446,7 +446,7 @@ impl World {
         }
     }
 
-    /// The host's process has ended. A kernel that goes on resets its connections.
+    /// Closes the sockets of a process that has ended. A running kernel resets its connections.
     pub fn host_ends(&mut self, host: HostId) {
         self.fabric.listeners.retain(|(at, _), _| *at != host);
         if !self.hosts[host].powered {
@@ -459,7 +459,7 @@ impl World {
                 if state.hosts[side] == host
                     && state.boots[side] == boot
                     && !state.closed[side]
-                    && matches!(state.phase, Phase::Open | Phase::Asking)
+                    && matches!(state.phase, Phase::Open | Phase::Connecting)
                 {
                     let (peer, side) = (state.hosts[1 - side], 1 - side);
                     self.pass(host, peer, NetEvent::Reset { conn, side });
@@ -470,7 +470,7 @@ impl World {
     }
 }
 
-/// One end of a stream.
+/// One side of a simulated TCP connection.
 #[derive(Debug)]
 pub struct SimStream {
     conn: usize,
@@ -491,14 +491,14 @@ impl SimStream {
                 hosts: [client, server],
                 boots: [boot, 0],
                 port: target.port(),
-                phase: Phase::Asking,
+                phase: Phase::Connecting,
                 opening: None,
                 reset: [false; 2],
                 closed: [false; 2],
             });
             world.fabric.pipes.push(Pipe::default());
             world.fabric.pipes.push(Pipe::default());
-            world.pass(client, server, NetEvent::Ask { conn, attempt: 0 });
+            world.pass(client, server, NetEvent::Syn { conn, attempt: 0 });
             Ok::<_, io::Error>(conn)
         })?;
         let mut stream = Self { conn, side: 0 };
@@ -508,10 +508,10 @@ impl SimStream {
 
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let waker = cx.waker().clone();
-        let (answer, _old) = world::with(|world| {
+        let (poll, _old) = world::with(|world| {
             let conn = &mut world.fabric.conns[self.conn];
             match conn.phase {
-                Phase::Asking => (Poll::Pending, conn.opening.replace(waker)),
+                Phase::Connecting => (Poll::Pending, conn.opening.replace(waker)),
                 Phase::Refused => (
                     Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
                     None,
@@ -520,7 +520,7 @@ impl SimStream {
                 Phase::Open => (Poll::Ready(Ok(())), None),
             }
         });
-        answer
+        poll
     }
 }
 
@@ -531,7 +531,7 @@ impl AsyncRead for SimStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let waker = cx.waker().clone();
-        let (answer, _old) = world::with(|world| {
+        let (poll, _old) = world::with(|world| {
             if world.fabric.conns[self.conn].reset[self.side] {
                 return (
                     Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
@@ -556,10 +556,10 @@ impl AsyncRead for SimStream {
                 let (writer, reader) = world.ends(index);
                 let pipe = &mut world.fabric.pipes[index];
                 if pipe.writer.is_none() && pipe.outstanding < WINDOW / 2 {
-                    // Nobody is near to waiting for room: when the sender hears of it changes nothing.
+                    // The window is far from full, so the timing of the update is irrelevant.
                     pipe.outstanding = pipe.outstanding.saturating_sub(bytes);
                 } else {
-                    world.pass(reader, writer, NetEvent::Taken { pipe: index, bytes });
+                    world.pass(reader, writer, NetEvent::WindowUpdate { pipe: index, bytes });
                 }
                 return (Poll::Ready(Ok(())), None);
             }
@@ -568,7 +568,7 @@ impl AsyncRead for SimStream {
             }
             (Poll::Pending, pipe.reader.replace(waker))
         });
-        answer
+        poll
     }
 }
 
@@ -579,7 +579,7 @@ impl AsyncWrite for SimStream {
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
         let waker = cx.waker().clone();
-        let (answer, _old) = world::with(|world| {
+        let (poll, _old) = world::with(|world| {
             if world.fabric.conns[self.conn].reset[self.side] {
                 return (
                     Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
@@ -599,7 +599,7 @@ impl AsyncWrite for SimStream {
             world.send(index, &data[..part]);
             (Poll::Ready(Ok(part)), None)
         });
-        answer
+        poll
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -617,7 +617,7 @@ impl World {
         let now = self.now();
         let pipe = &mut self.fabric.pipes[index];
         pipe.outstanding += data.len();
-        // What is written at one moment travels together.
+        // Writes at the same instant share a segment.
         if pipe.written_at == now
             && let Some((_, Piece::Data(last))) = pipe.flight.back_mut()
         {
@@ -637,7 +637,7 @@ impl World {
         pipe.written_at = now;
         let first = pipe.flight.is_empty();
         pipe.flight.push_back((at, piece));
-        // Only the first has an event: each arrival schedules the next.
+        // Only the first segment has an event; each arrival schedules the next.
         if first {
             self.schedule(at, Event::Net(NetEvent::Arrive { pipe: index }));
         }
@@ -658,11 +658,11 @@ impl Drop for SimStream {
         let _wakers = world::with(|world| {
             let conn = &mut world.fabric.conns[self.conn];
             conn.closed[self.side] = true;
-            if conn.phase == Phase::Asking && self.side == 0 {
+            if conn.phase == Phase::Connecting && self.side == 0 {
                 conn.phase = Phase::TimedOut;
             }
             let open = conn.phase == Phase::Open || self.side == 1;
-            // A process that is being killed has said nothing; its kernel does.
+            // A killed process sends no FIN; `host_ends` resets its connections instead.
             if open && world.alive(self.conn, self.side) {
                 world.finish(2 * self.conn + self.side);
             }
@@ -677,7 +677,7 @@ impl Drop for SimStream {
     }
 }
 
-/// A port of the running host that is listened on.
+/// A listening socket on a simulated host.
 #[derive(Debug)]
 pub struct SimListener {
     host: HostId,
@@ -694,7 +694,7 @@ impl SimListener {
             while port == 0
                 || (addr.port() == 0 && world.fabric.listeners.contains_key(&(host, port)))
             {
-                port = world.fabric.dice.between(32_768, 60_999) as u16;
+                port = world.fabric.rng.between(32_768, 60_999) as u16;
             }
             if world.fabric.listeners.contains_key(&(host, port)) {
                 return Err(io::ErrorKind::AddrInUse.into());
@@ -712,16 +712,16 @@ impl SimListener {
         })
     }
 
-    /// Where it listens.
+    /// Returns the bound address.
     pub fn local_addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     pub async fn accept(&self) -> (SimStream, SocketAddr) {
         std::future::poll_fn(|cx| {
             let waker = cx.waker().clone();
-            let (answer, _old) = world::with(|world| {
+            let (poll, _old) = world::with(|world| {
                 let key = (self.host, self.addr.port());
                 let Some(listening) = world.fabric.listeners.get_mut(&key) else {
                     return (Poll::Pending, None);
@@ -736,7 +736,7 @@ impl SimListener {
                     }
                 }
             });
-            answer
+            poll
         })
         .await
     }

@@ -1,4 +1,4 @@
-//! What happens in one seed: who is there, what goes wrong and when, and how it must end.
+//! The scenario of one seed: cluster size, fault schedule, healing and the final liveness checks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,66 +8,66 @@ use swarm_proto::v1::{NodeRole, NodeState};
 use swarm_store::{Consensus as _, State};
 
 use crate::check;
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::engine::Sim;
-use crate::machine::{self, Begin, Machine, REMOVED_AFTER, addr_of};
+use crate::machine::{self, EntryMode, Machine, REMOVED_AFTER, addr_of};
 use crate::workload::{self, Client};
 use crate::world::{self, HostId, MICRO, MILLI, SECOND};
 
-/// How large a seed is.
+/// The size of a scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Size {
-    /// Managers; 0: by the seed.
+    /// Number of managers; 0 derives it from the seed.
     pub managers: usize,
-    /// Machines besides; `usize::MAX`: by the seed.
+    /// Number of workers; `usize::MAX` derives it from the seed.
     pub agents: usize,
-    /// Simulated time with faults, nanoseconds.
-    pub trouble: u64,
+    /// Duration of fault injection, in simulated nanoseconds.
+    pub fault_duration: u64,
 }
 
-/// How long the cluster may take to be well again once all faults are gone.
+/// Time limit for convergence after all faults have ended.
 const HEAL_LIMIT: u64 = 120 * SECOND;
-/// More than this is to come only if something piles up.
+/// Limit of pending events. Exceeding it indicates an unbounded backlog.
 const EVENTS_MAX: usize = 100_000;
-/// Bytes on their way at once, all connections together.
+/// Limit of bytes in flight across all connections.
 const BYTES_MAX: usize = 64 << 20;
-/// One in so many votes is followed by a power cut.
+/// On average, one in this many votes is followed by a power cut.
 const VOTES: u64 = 12;
-/// One in so many entries is followed by the loss of all connections of who applied it first.
+/// On average, one in this many entries breaks all connections of the first host to apply it.
 const COMMITS: u64 = 150;
-/// Between two looks at whether it is.
-const LOOK: u64 = 200 * MILLI;
+/// Interval between convergence checks.
+const POLL_INTERVAL: u64 = 200 * MILLI;
 
-/// A node that nobody hears is Down by then (`swarm_proto::defaults::HEARTBEAT`).
+/// Time limit for marking an unreachable node down (see `swarm_proto::defaults::HEARTBEAT`).
 const DOWN_WITHIN: u64 = 5 * SECOND;
 
-/// A session that has held for longer clears its agent's record of failures (`SESSION_BACKOFF_MAX`).
-const RESTS_FOR: u64 = 9 * SECOND;
-/// Nothing waits for a manager that hangs for so long.
-const HANGS_FOR: u64 = 10 * SECOND;
+/// Session lifetime that resets an agent's reconnect backoff (see `SESSION_BACKOFF_MAX`).
+const BACKOFF_RESET: u64 = 9 * SECOND;
+/// Duration of a manager's hang; longer than any timeout that waits for a manager.
+const HANG_DURATION: u64 = 10 * SECOND;
 
-/// What comes once the cluster is well again.
+/// The liveness checks, which run in this order once the cluster has converged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Act {
-    /// Nothing, for as long as an agent may still wait that was refused too often.
+enum FinalCheck {
+    /// Waits until the agents' reconnect backoff has reset.
     Rest,
     /// A manager hangs.
     Hang,
-    /// A worker dies in silence, while clocks jump.
-    Silence,
-    /// A worker that lives is removed.
-    Dismissal,
-    /// Nothing.
+    /// A worker loses power while the managers' clocks jump.
+    PowerLoss,
+    /// A running worker is removed from the cluster.
+    Removal,
+    /// The seed is complete.
     End,
 }
 
-/// What can go wrong.
+/// The kinds of injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Kill,
     PowerCut,
-    Cut,
-    CutOff,
+    Partition,
+    Isolate,
     Reset,
     Loss,
     SlowDisk,
@@ -79,16 +79,16 @@ enum Fault {
     Replace,
     ContainerEnds,
     Leave,
-    Dismiss,
+    RemoveWorker,
     LoseLog,
 }
 
-/// How often each of them comes, at first.
+/// Base weights of the faults, which each seed then randomizes.
 const FAULTS: [(Fault, u64); 17] = [
     (Fault::Kill, 15),
     (Fault::PowerCut, 15),
-    (Fault::Cut, 14),
-    (Fault::CutOff, 9),
+    (Fault::Partition, 14),
+    (Fault::Isolate, 9),
     (Fault::Reset, 8),
     (Fault::Loss, 6),
     (Fault::SlowDisk, 6),
@@ -100,54 +100,54 @@ const FAULTS: [(Fault, u64); 17] = [
     (Fault::Replace, 3),
     (Fault::ContainerEnds, 13),
     (Fault::Leave, 4),
-    (Fault::Dismiss, 4),
+    (Fault::RemoveWorker, 4),
     (Fault::LoseLog, 4),
 ];
 
-struct Stage {
+struct Scenario {
     machines: Vec<Arc<Machine>>,
-    /// The first so many begin as managers.
+    /// Number of machines, counted from host 0, that start as managers.
     first_managers: usize,
     clients: Vec<HostId>,
-    dice: Dice,
+    rng: Rng,
     healing: bool,
     heal_until: u64,
-    next: Act,
-    /// The node that the administrator is to remove, although it lives.
-    dismissed: Option<String>,
-    trouble: u64,
+    next: FinalCheck,
+    /// The running node that the administrator client should remove.
+    node_to_remove: Option<String>,
+    fault_duration: u64,
     client_pause: u64,
-    /// How often each fault comes in this seed.
+    /// Weights of the faults in this seed.
     weights: Vec<(Fault, u64)>,
     faults: u64,
 }
 
 thread_local! {
-    static STAGE: RefCell<Option<Stage>> = const { RefCell::new(None) };
+    static SCENARIO: RefCell<Option<Scenario>> = const { RefCell::new(None) };
 }
 
-fn with<T>(look: impl FnOnce(&mut Stage) -> T) -> T {
-    STAGE.with(|stage| look(stage.borrow_mut().as_mut().expect("the plan is made")))
+fn with<T>(f: impl FnOnce(&mut Scenario) -> T) -> T {
+    SCENARIO.with(|scenario| f(scenario.borrow_mut().as_mut().expect("the scenario is initialized")))
 }
 
-/// Whether all faults are over and clients verify what they know.
+/// Returns whether fault injection has ended, so that clients should verify their writes.
 pub fn healing() -> bool {
-    with(|stage| stage.healing)
+    with(|scenario| scenario.healing)
 }
 
-/// The mean pause of a client between two requests.
+/// Returns the mean delay between a client's requests, in nanoseconds.
 pub fn client_pause() -> u64 {
-    with(|stage| stage.client_pause)
+    with(|scenario| scenario.client_pause)
 }
 
-/// How many machines there are.
+/// Returns the number of machines.
 pub fn machines() -> u64 {
-    with(|stage| stage.machines.len() as u64)
+    with(|scenario| scenario.machines.len() as u64)
 }
 
-/// The hosts that are managers, as the newest state says.
+/// Returns the hosts that are managers in the latest state.
 pub fn managers() -> Vec<HostId> {
-    let all = with(|stage| stage.machines.len());
+    let all = with(|scenario| scenario.machines.len());
     let known: Vec<HostId> = check::newest().map_or_else(Vec::new, |state| {
         let addrs = state.nodes().filter_map(|node| {
             let status = node.manager_status.as_ref()?;
@@ -161,19 +161,19 @@ pub fn managers() -> Vec<HostId> {
     if known.is_empty() { vec![0] } else { known }
 }
 
-/// Addresses of the managers but this one.
+/// Returns the addresses of all managers except `but`.
 pub fn manager_addrs(but: HostId) -> Vec<String> {
     let others = managers().into_iter().filter(|host| *host != but);
     others.map(addr_of).collect()
 }
 
-/// Nodes that are in the state although their machine is another node by now.
+/// Returns the nodes that remain in the state although their machine has rejoined under a new ID.
 pub fn stale(state: &State) -> Vec<Arc<swarm_proto::v1::Node>> {
-    let all = with(|stage| stage.machines.len());
+    let all = with(|scenario| scenario.machines.len());
     let mut is: BTreeMap<String, String> = BTreeMap::new();
     for host in 0..all {
         let node = machine::node(host)
-            .and_then(|node| node.look(|member| member.identity.node_id().to_string()));
+            .and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
         if let Some(node) = node {
             is.insert(format!("h{host}"), node);
         }
@@ -186,35 +186,35 @@ pub fn stale(state: &State) -> Vec<Arc<swarm_proto::v1::Node>> {
     nodes.cloned().collect()
 }
 
-/// Makes everybody and schedules everything.
+/// Creates the hosts and starts the scenario.
 pub fn make(sim: &mut Sim, seed: u64, size: Size) {
-    let mut dice = Dice::new(seed, "plan");
+    let mut rng = Rng::new(seed, "plan");
     let managers = match size.managers {
-        0 => 3 + 2 * dice.below(2) as usize,
+        0 => 3 + 2 * rng.below(2) as usize,
         given => given,
     };
     let agents = match size.agents {
-        usize::MAX if dice.once_in(12) => dice.between(12, 47) as usize,
-        usize::MAX => dice.between(1, 6) as usize,
+        usize::MAX if rng.once_in(12) => rng.between(12, 47) as usize,
+        usize::MAX => rng.between(1, 6) as usize,
         given => given,
     };
     let machines: Vec<_> = (0..managers + agents)
         .map(|_| Machine::new(seed, sim.add_host()))
         .collect();
     let clients: Vec<_> = (0..2).map(|_| sim.add_host()).collect();
-    let client_pause = dice.between(200, 2500) * MILLI;
-    let weights = dice.stress(&FAULTS);
-    STAGE.with(|stage| {
-        *stage.borrow_mut() = Some(Stage {
+    let client_pause = rng.between(200, 2500) * MILLI;
+    let weights = rng.stress(&FAULTS);
+    SCENARIO.with(|scenario| {
+        *scenario.borrow_mut() = Some(Scenario {
             first_managers: managers,
             clients: clients.clone(),
             machines,
-            dice,
+            rng,
             healing: false,
             heal_until: 0,
-            next: Act::Rest,
-            dismissed: None,
-            trouble: size.trouble,
+            next: FinalCheck::Rest,
+            node_to_remove: None,
+            fault_duration: size.fault_duration,
             client_pause,
             weights,
             faults: 0,
@@ -225,17 +225,17 @@ pub fn make(sim: &mut Sim, seed: u64, size: Size) {
     world::call_at(SECOND / 2, form);
 }
 
-/// Once the first manager serves, the others join, and clients come.
+/// Waits for the first manager, then starts the other nodes and the clients.
 fn form(sim: &mut Sim) {
     if !check::serving().contains(&0) {
-        return again(LOOK, form);
+        return after(POLL_INTERVAL, form);
     }
-    let all = with(|stage| stage.machines.len());
+    let all = with(|scenario| scenario.machines.len());
     for host in 1..all {
-        let at = world::now() + with(|stage| stage.dice.below(2 * SECOND));
+        let at = world::now() + with(|scenario| scenario.rng.below(2 * SECOND));
         world::call_at(at, move |sim| start(sim, host));
     }
-    let clients = with(|stage| stage.clients.clone());
+    let clients = with(|scenario| scenario.clients.clone());
     let seed = sim.seed();
     for (number, host) in clients.into_iter().enumerate() {
         let watcher = Client::new(seed, &format!("watch{number}"));
@@ -252,39 +252,39 @@ fn form(sim: &mut Sim) {
             std::future::pending::<()>().await;
         });
     }
-    again(6 * SECOND, trouble);
-    let end = with(|stage| stage.trouble);
-    again(6 * SECOND + end, heal);
+    after(6 * SECOND, inject_fault);
+    let end = with(|scenario| scenario.fault_duration);
+    after(6 * SECOND + end, heal);
 }
 
-fn again(nanos: u64, call: impl FnOnce(&mut Sim) + 'static) {
+fn after(nanos: u64, call: impl FnOnce(&mut Sim) + 'static) {
     world::call_at(world::now() + nanos, call);
 }
 
-fn begin(host: HostId) -> Begin {
-    let first_managers = with(|stage| stage.first_managers);
+fn begin(host: HostId) -> EntryMode {
+    let first_managers = with(|scenario| scenario.first_managers);
     match host {
-        0 => Begin::Found,
-        host if host < first_managers => Begin::Manager,
-        _ => Begin::Worker,
+        0 => EntryMode::Init,
+        host if host < first_managers => EntryMode::Manager,
+        _ => EntryMode::Worker,
     }
 }
 
 fn machine_of(host: HostId) -> Arc<Machine> {
-    with(|stage| Arc::clone(&stage.machines[host]))
+    with(|scenario| Arc::clone(&scenario.machines[host]))
 }
 
-/// A process has ended by itself: whoever runs the machine starts it again.
+/// Restarts a process that exited on its own, after a random delay.
 pub fn process_ended(host: HostId) {
     check::gone(host);
-    let pause = with(|stage| stage.dice.between(100 * MILLI, 3 * SECOND));
+    let pause = with(|scenario| scenario.rng.between(100 * MILLI, 3 * SECOND));
     start_later(host, pause);
 }
 
-/// Starts the host then, unless it has been started before.
+/// Starts the host after `pause`, unless it has been started in the meantime.
 fn start_later(host: HostId, pause: u64) {
     let boot = boots(host);
-    again(pause, move |sim| {
+    after(pause, move |sim| {
         if boots(host) == boot {
             start(sim, host);
         }
@@ -300,7 +300,7 @@ fn start(sim: &mut Sim, host: HostId) {
         return;
     }
     let machine = machine_of(host);
-    machine.mood.set_failing(false);
+    machine.disk_faults.set_failing(false);
     sim.boot(host, machine.run(begin(host)));
 }
 
@@ -311,13 +311,13 @@ fn stop(sim: &mut Sim, host: HostId, power: bool, pause: u64) {
     sim.crash(host, power);
     check::gone(host);
     if power {
-        machine_of(host).lose_power(&mut sim.dice);
+        machine_of(host).lose_power(&mut sim.rng);
     }
     start_later(host, pause);
 }
 
-/// Whether the raft log of this host may be lost. At most one manager's at a time, as no cluster
-/// survives the loss of most: the one before must be replaced and vote.
+/// Returns whether this host may lose its Raft log. No cluster survives losing a majority of logs,
+/// so the previously affected manager must have been replaced by a voter first.
 fn may_lose(sim: &Sim, host: HostId) -> bool {
     if !sim.is_up(host) || machine::node(host).is_none() {
         return false;
@@ -330,11 +330,11 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
         return false;
     }
     let raft_id = |host: &HostId| {
-        machine::node(*host)?.look(|member| member.with_manager(|manager| manager.raft().raft_id()))
+        machine::node(*host)?.with_membership(|member| member.with_manager(|manager| manager.raft().raft_id()))
     };
     let serve: Option<BTreeSet<u64>> = managers.iter().map(|host| raft_id(host)?).collect();
     let voters = check::leader().and_then(machine::node).and_then(|node| {
-        node.look(|member| member.with_manager(|manager| manager.raft().members()))
+        node.with_membership(|member| member.with_manager(|manager| manager.raft().members()))
     });
     let voters = voters.flatten().map(|members| {
         let voters = members
@@ -345,7 +345,7 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
     serve.is_some() && serve == voters
 }
 
-/// A new machine takes the place of an old one, which is lost for ever.
+/// Replaces a machine with an empty one at the same address.
 fn replace(sim: &mut Sim, host: HostId, pause: u64) {
     if !may_lose(sim, host) {
         return;
@@ -356,7 +356,7 @@ fn replace(sim: &mut Sim, host: HostId, pause: u64) {
     start_later(host, pause);
 }
 
-/// A manager loses what it has of raft, and comes back at once.
+/// Deletes a manager's Raft directory and restarts it shortly after.
 fn lose_log(sim: &mut Sim, host: HostId, pause: u64) {
     if !managers().contains(&host) || !may_lose(sim, host) {
         return;
@@ -364,12 +364,12 @@ fn lose_log(sim: &mut Sim, host: HostId, pause: u64) {
     sim.crash(host, false);
     check::gone(host);
     if let Err(error) = machine_of(host).lose_log() {
-        tracing::info!(%error, "the log stays");
+        tracing::info!(%error, "cannot delete the Raft log");
     }
     start_later(host, pause / 8);
 }
 
-/// The node leaves the cluster, and comes again as another one.
+/// Makes the node leave the cluster. It later rejoins under a new ID.
 fn leave(sim: &mut Sim, host: HostId) {
     if !may_lose(sim, host) {
         return;
@@ -379,40 +379,40 @@ fn leave(sim: &mut Sim, host: HostId) {
     };
     sim.spawn(host, async move {
         if let Err(status) = node.leave(true).await {
-            tracing::info!(%status, "does not leave");
+            tracing::info!(%status, "leaving the cluster failed");
         }
     });
 }
 
-/// The worker's node, although it lives, is to be removed.
-fn dismiss(host: HostId) {
+/// Asks the administrator client to remove this running worker.
+fn remove_worker(host: HostId) {
     if managers().contains(&host) {
         return;
     }
     let id = machine::node(host)
-        .and_then(|node| node.look(|member| member.identity.node_id().to_string()));
+        .and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let Some(id) = id {
-        with(|stage| stage.dismissed = Some(id));
+        with(|scenario| scenario.node_to_remove = Some(id));
     }
 }
 
-/// The node that the administrator is to remove, although it lives.
-pub fn dismissed() -> Option<String> {
-    with(|stage| stage.dismissed.clone())
+/// Returns the running node that the administrator client should remove.
+pub fn node_to_remove() -> Option<String> {
+    with(|scenario| scenario.node_to_remove.clone())
 }
 
-/// The host's manager has just voted: a bad moment for the power to go.
+/// Sometimes cuts the power right after a manager has voted, to test that votes are durable.
 pub fn voted(sim: &mut Sim, host: HostId) {
-    if !healing() && with(|stage| stage.dice.once_in(VOTES)) {
-        let pause = with(|stage| stage.dice.around(SECOND));
+    if !healing() && with(|scenario| scenario.rng.once_in(VOTES)) {
+        let pause = with(|scenario| scenario.rng.around(SECOND));
         stop(sim, host, true, pause);
     }
 }
 
-/// The host is the first to apply an entry, which its client does not know yet: a bad moment for
-/// its connections to break.
+/// Sometimes breaks the connections of the first host to apply an entry, so that the client cannot
+/// learn the outcome of its write.
 pub fn committed(host: HostId) {
-    if healing() || !with(|stage| stage.dice.once_in(COMMITS)) {
+    if healing() || !with(|scenario| scenario.rng.once_in(COMMITS)) {
         return;
     }
     world::with(|world| {
@@ -424,275 +424,277 @@ pub fn committed(host: HostId) {
     });
 }
 
-/// Some container of the host ends by itself.
+/// Makes a random container on the host exit.
 fn end_container(sim: &mut Sim, host: HostId) {
     let machine = machine_of(host);
     let tasks: Vec<_> = machine
         .runtime
         .look(|state| state.containers.keys().cloned().collect());
-    let code = sim.dice.below(2) as i32;
-    if let Some(task) = sim.dice.pick(&tasks).cloned() {
+    let code = sim.rng.below(2) as i32;
+    if let Some(task) = sim.rng.pick(&tasks).cloned() {
         let runtime = Arc::clone(&machine.runtime);
         sim.spawn(host, async move { runtime.exit(&task, code) });
     }
 }
 
-/// One thing that goes wrong, and the next one some time later.
-fn trouble(sim: &mut Sim) {
+/// Injects one random fault and schedules the next.
+fn inject_fault(sim: &mut Sim) {
     if healing() {
         return;
     }
-    let (fault, ways, mut host, other, length, pause) = with(|stage| {
-        stage.faults += 1;
-        let machines = stage.machines.len() as u64;
-        let all = machines + stage.clients.len() as u64;
-        let among = if stage.dice.once_in(2) {
-            stage.first_managers as u64
+    let (fault, direction, mut host, other, length, pause) = with(|scenario| {
+        scenario.faults += 1;
+        let machines = scenario.machines.len() as u64;
+        let all = machines + scenario.clients.len() as u64;
+        let among = if scenario.rng.once_in(2) {
+            scenario.first_managers as u64
         } else {
             machines
         };
-        let host = stage.dice.below(among) as usize;
-        let other = stage.dice.below(all) as usize;
-        let length = stage.dice.around(3 * SECOND);
-        let pause = stage.dice.around(1200 * MILLI);
-        let fault = stage.dice.weighted(&stage.weights);
-        let ways = stage.dice.below(3);
-        (fault, ways, host, other, length, pause)
+        let host = scenario.rng.below(among) as usize;
+        let other = scenario.rng.below(all) as usize;
+        let length = scenario.rng.around(3 * SECOND);
+        let pause = scenario.rng.around(1200 * MILLI);
+        let fault = scenario.rng.weighted(&scenario.weights);
+        let direction = scenario.rng.below(3);
+        (fault, direction, host, other, length, pause)
     });
-    // Who leads is worth more trouble than others.
+    // Target the leader more often than other hosts.
     if let Some(leader) = check::leader()
-        && sim.dice.once_in(4)
+        && sim.rng.once_in(4)
     {
         host = leader;
     }
     let machine = machine_of(host);
-    tracing::info!(?fault, host, other, length = length / MILLI, "trouble");
+    tracing::info!(?fault, host, other, length = length / MILLI, "injecting a fault");
     match fault {
         Fault::Kill => stop(sim, host, false, length),
         Fault::PowerCut => stop(sim, host, true, length),
-        Fault::Cut => cut(host, other, ways, length),
-        Fault::CutOff => {
-            let everybody = with(|stage| stage.machines.len() + stage.clients.len());
-            for other in 0..everybody {
-                cut(host, other, ways, length);
+        Fault::Partition => cut(host, other, direction, length),
+        Fault::Isolate => {
+            let host_count = with(|scenario| scenario.machines.len() + scenario.clients.len());
+            for other in 0..host_count {
+                cut(host, other, direction, length);
             }
         }
         Fault::Reset => world::with(|world| {
             let open = world.fabric.open();
             for _ in 0..3 {
-                if let Some(conn) = sim.dice.pick(&open) {
+                if let Some(conn) = sim.rng.pick(&open) {
                     world.break_connection(*conn);
                 }
             }
         }),
         Fault::Loss => {
-            let loss = sim.dice.between(10_000, 300_000);
-            world::with(|world| world.fabric.line(host, other).loss = loss);
-            again(length, move |_| {
-                world::with(|world| world.fabric.line(host, other).loss = 0);
+            let loss = sim.rng.between(10_000, 300_000);
+            world::with(|world| world.fabric.link(host, other).loss = loss);
+            after(length, move |_| {
+                world::with(|world| world.fabric.link(host, other).loss = 0);
             });
         }
         Fault::SlowDisk => {
             machine
-                .mood
-                .set_slow(Some(sim.dice.between(MILLI, 200 * MILLI)));
-            again(length, move |_| machine.mood.set_slow(None));
+                .disk_faults
+                .set_slow(Some(sim.rng.between(MILLI, 200 * MILLI)));
+            after(length, move |_| machine.disk_faults.set_slow(None));
         }
-        Fault::StalledDisk => machine.mood.stall(world::now() + length),
+        Fault::StalledDisk => machine.disk_faults.stall(world::now() + length),
         Fault::FailingDisk => {
-            machine.mood.set_failing(true);
-            // Whoever does not write does not notice; the disk is mended then.
-            again(10 * SECOND, move |_| machine.mood.set_failing(false));
+            machine.disk_faults.set_failing(true);
+            // A process that does not write never crashes and restarts, so clear the fault later.
+            after(10 * SECOND, move |_| machine.disk_faults.set_failing(false));
         }
         Fault::Pause => sim.pause(host, length),
         Fault::SlowNode => {
-            let cost = sim.dice.between(200 * MICRO, 3 * MILLI);
+            let cost = sim.rng.between(200 * MICRO, 3 * MILLI);
             sim.set_step_cost(host, cost);
-            again(length, move |sim| sim.set_step_cost(host, 20 * MICRO));
+            after(length, move |sim| sim.set_step_cost(host, 20 * MICRO));
         }
         Fault::Skew => {
-            let ahead = sim.dice.between(0, 7200 * SECOND) as i64 - 3600 * SECOND as i64;
+            let ahead = sim.rng.between(0, 7200 * SECOND) as i64 - 3600 * SECOND as i64;
             sim.set_skew(host, ahead);
-            again(length, move |sim| sim.set_skew(host, 0));
+            after(length, move |sim| sim.set_skew(host, 0));
         }
         Fault::Replace => replace(sim, host, length),
         Fault::Leave => leave(sim, host),
-        Fault::Dismiss => dismiss(host),
+        Fault::RemoveWorker => remove_worker(host),
         Fault::LoseLog => lose_log(sim, host, length),
         Fault::ContainerEnds => end_container(sim, host),
     }
     let (events, bytes) = world::with(|world| (world.pending(), world.fabric.outstanding()));
     if events > EVENTS_MAX || bytes > BYTES_MAX {
         sim.fail(format!(
-            "{events} events are to come, and {bytes} bytes are on their way"
+            "unbounded backlog: {events} pending events, {bytes} bytes in flight"
         ));
     }
-    again(pause, trouble);
+    after(pause, inject_fault);
 }
 
-fn cut(one: HostId, other: HostId, ways: u64, length: u64) {
+fn cut(one: HostId, other: HostId, direction: u64, length: u64) {
     if one == other {
         return;
     }
     let set = move |cut| {
         world::with(|world| {
-            if ways != 1 {
+            if direction != 1 {
                 world.set_cut(one, other, cut);
             }
-            if ways != 2 {
+            if direction != 2 {
                 world.set_cut(other, one, cut);
             }
         });
     };
     set(true);
-    again(length, move |_| set(false));
+    after(length, move |_| set(false));
 }
 
-/// All faults end; from now on the cluster must become well.
+/// Ends all faults and starts waiting for convergence.
 fn heal(sim: &mut Sim) {
-    tracing::info!("all faults end");
-    with(|stage| {
-        stage.healing = true;
-        stage.heal_until = world::now() + HEAL_LIMIT;
+    tracing::info!("ending all faults");
+    with(|scenario| {
+        scenario.healing = true;
+        scenario.heal_until = world::now() + HEAL_LIMIT;
     });
-    let (machines, clients) = with(|stage| (stage.machines.clone(), stage.clients.clone()));
+    let (machines, clients) = with(|scenario| (scenario.machines.clone(), scenario.clients.clone()));
     let all = machines.len() + clients.len();
     world::with(|world| {
         for one in 0..all {
             for other in 0..all {
                 world.set_cut(one, other, false);
-                world.fabric.line(one, other).loss = 0;
+                world.fabric.link(one, other).loss = 0;
             }
         }
     });
     for machine in machines {
-        machine.mood.set_slow(None);
-        machine.mood.set_failing(false);
+        machine.disk_faults.set_slow(None);
+        machine.disk_faults.set_failing(false);
         sim.set_skew(machine.host, 0);
         sim.set_step_cost(machine.host, 20 * MICRO);
         sim.resume(machine.host);
         start(sim, machine.host);
     }
-    look(sim);
+    check_convergence(sim);
 }
 
-fn look(sim: &mut Sim) {
-    match unwell(sim) {
-        None => match with(|stage| stage.next) {
-            Act::Rest => again(RESTS_FOR, |_| and_then(Act::Hang)),
-            Act::Hang => hang(sim),
-            Act::Silence => silence(sim),
-            Act::Dismissal => dismissal(sim),
-            Act::End => sim.done(),
+fn check_convergence(sim: &mut Sim) {
+    match not_converged(sim) {
+        None => match with(|scenario| scenario.next) {
+            FinalCheck::Rest => after(BACKOFF_RESET, |_| and_then(FinalCheck::Hang)),
+            FinalCheck::Hang => hang(sim),
+            FinalCheck::PowerLoss => check_power_loss(sim),
+            FinalCheck::Removal => check_removal(sim),
+            FinalCheck::End => sim.done(),
         },
-        Some(reason) if world::now() > with(|stage| stage.heal_until) => {
+        Some(reason) if world::now() > with(|scenario| scenario.heal_until) => {
             sim.fail(format!(
                 "{} s after all faults have ended: {reason}",
                 HEAL_LIMIT / SECOND
             ));
         }
-        Some(_) => again(LOOK, look),
+        Some(_) => after(POLL_INTERVAL, check_convergence),
     }
 }
 
-fn and_then(next: Act) {
-    with(|stage| {
-        stage.next = next;
-        stage.heal_until = world::now() + HEAL_LIMIT;
+fn and_then(next: FinalCheck) {
+    with(|scenario| {
+        scenario.next = next;
+        scenario.heal_until = world::now() + HEAL_LIMIT;
     });
-    again(LOOK, look);
+    after(POLL_INTERVAL, check_convergence);
 }
 
-/// Some worker that is in the cluster, and its node.
+/// Picks a random worker and returns its host and node ID.
 fn some_worker(sim: &mut Sim) -> Option<(HostId, String)> {
     let managers = managers();
-    let all = with(|stage| stage.machines.len());
+    let all = with(|scenario| scenario.machines.len());
     let workers: Vec<HostId> = (0..all).filter(|host| !managers.contains(host)).collect();
-    let host = *sim.dice.pick(&workers)?;
+    let host = *sim.rng.pick(&workers)?;
     let node = machine::node(host)?;
-    let id = node.look(|member| member.identity.node_id().to_string())?;
+    let id = node.with_membership(|member| member.identity.node_id().to_string())?;
     Some((host, id))
 }
 
 fn jump(sim: &mut Sim, host: HostId) {
-    let ahead = sim.dice.between(0, 7200 * SECOND) as i64 - 3600 * SECOND as i64;
+    let ahead = sim.rng.between(0, 7200 * SECOND) as i64 - 3600 * SECOND as i64;
     tracing::info!(host, ahead = ahead / SECOND as i64, "a clock jumps");
     sim.set_skew(host, ahead);
 }
 
-/// A manager hangs on a host whose kernel goes on. Its agents are heard elsewhere in time.
+/// Suspends a manager while its kernel keeps running. Its agents must fail over before they are
+/// marked down.
 fn hang(sim: &mut Sim) {
-    check::calm();
-    let leader = check::leader().filter(|_| sim.dice.once_in(2));
-    let host = leader.or_else(|| sim.dice.pick(&managers()).copied());
+    check::forbid_down_nodes();
+    let leader = check::leader().filter(|_| sim.rng.once_in(2));
+    let host = leader.or_else(|| sim.rng.pick(&managers()).copied());
     let node = host.and_then(machine::node);
-    let id = node.and_then(|node| node.look(|member| member.identity.node_id().to_string()));
+    let id = node.and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let (Some(host), Some(id)) = (host, id) {
-        tracing::info!(host, "a manager hangs, and nothing else is wrong");
+        tracing::info!(host, "suspending a manager, with no other faults");
         check::may_be_down(&id);
-        sim.pause(host, HANGS_FOR);
+        sim.pause(host, HANG_DURATION);
     }
-    again(HANGS_FOR, |_| and_then(Act::Silence));
+    after(HANG_DURATION, |_| and_then(FinalCheck::PowerLoss));
 }
 
-/// Clocks jump, which is to be no reason for anything, and a worker loses its power.
-fn silence(sim: &mut Sim) {
-    check::calm();
+/// Makes clocks jump, which must have no effect, and checks that a powered-off worker is marked
+/// down.
+fn check_power_loss(sim: &mut Sim) {
+    check::forbid_down_nodes();
     let managers = managers();
     for _ in 0..4 {
-        let leader = check::leader().filter(|_| sim.dice.once_in(2));
-        let host = leader.or_else(|| sim.dice.pick(&managers).copied());
+        let leader = check::leader().filter(|_| sim.rng.once_in(2));
+        let host = leader.or_else(|| sim.rng.pick(&managers).copied());
         if let Some(host) = host {
-            again(sim.dice.below(8 * SECOND), move |sim| jump(sim, host));
+            after(sim.rng.below(8 * SECOND), move |sim| jump(sim, host));
         }
     }
     let Some((host, id)) = some_worker(sim) else {
-        return and_then(Act::End);
+        return and_then(FinalCheck::End);
     };
-    again(2 * SECOND, move |sim| {
-        tracing::info!(host, "the power goes, and nothing else is wrong");
+    after(2 * SECOND, move |sim| {
+        tracing::info!(host, "cutting a worker's power, with no other faults");
         check::may_be_down(&id);
         sim.crash(host, true);
-        machine_of(host).lose_power(&mut sim.dice);
+        machine_of(host).lose_power(&mut sim.rng);
         if let Some(leader) = check::leader() {
             jump(sim, leader);
         }
-        again(DOWN_WITHIN, move |sim| {
+        after(DOWN_WITHIN, move |sim| {
             let node = check::newest().and_then(|state| state.node(&id).cloned());
             let status = node.and_then(|node| Some(node.status.as_ref()?.state()));
             if status != Some(NodeState::Down) {
                 let seconds = DOWN_WITHIN / SECOND;
                 sim.fail(format!(
-                    "{seconds} s after h{host} has lost its power its node {id} is {status:?}"
+                    "{seconds} s after h{host} lost power, its node {id} is {status:?}"
                 ));
             }
             start(sim, host);
-            and_then(Act::Dismissal);
+            and_then(FinalCheck::Removal);
         });
     });
 }
 
-/// A worker that lives is removed: nobody serves it any more. It comes again as another node.
-fn dismissal(sim: &mut Sim) {
+/// Removes a running worker, which must lose its session. It then rejoins under a new ID.
+fn check_removal(sim: &mut Sim) {
     let Some((host, id)) = some_worker(sim) else {
-        return and_then(Act::End);
+        return and_then(FinalCheck::End);
     };
     check::may_be_down(&id);
-    with(|stage| stage.dismissed = Some(id.clone()));
-    await_dismissal(host, id, world::now() + HEAL_LIMIT);
+    with(|scenario| scenario.node_to_remove = Some(id.clone()));
+    await_removal(host, id, world::now() + HEAL_LIMIT);
 }
 
-fn await_dismissal(host: HostId, id: String, until: u64) {
-    again(LOOK, move |sim| {
+fn await_removal(host: HostId, id: String, until: u64) {
+    after(POLL_INTERVAL, move |sim| {
         if !check::removed(&id) {
             if world::now() > until {
                 sim.fail(format!("node {id} was not removed"));
             }
-            return await_dismissal(host, id, until);
+            return await_removal(host, id, until);
         }
-        again(REMOVED_AFTER, move |sim| {
+        after(REMOVED_AFTER, move |sim| {
             let session = machine::node(host).and_then(|node| {
-                node.look(|member| {
+                node.with_membership(|member| {
                     let is_it = member.identity.node_id().to_string() == id;
                     let session = member.agent.session().borrow().manager.clone();
                     session.filter(|_| is_it)
@@ -703,32 +705,32 @@ fn await_dismissal(host: HostId, id: String, until: u64) {
                     "node {id} was removed, and h{host} still has a session with {manager}"
                 ));
             }
-            and_then(Act::End);
+            and_then(FinalCheck::End);
         });
     });
 }
 
-/// Why the cluster is not well.
-fn unwell(sim: &Sim) -> Option<String> {
-    let machines = with(|stage| stage.machines.clone());
+/// Returns why the cluster has not converged, or `None` if it has.
+fn not_converged(sim: &Sim) -> Option<String> {
+    let machines = with(|scenario| scenario.machines.clone());
     for machine in &machines {
         let host = machine.host;
-        let member = machine::node(host).and_then(|node| node.look(|_| ()));
+        let member = machine::node(host).and_then(|node| node.with_membership(|_| ()));
         if !sim.is_up(host) || member.is_none() {
-            return Some(format!("h{host} is in no cluster"));
+            return Some(format!("h{host} is not in the cluster"));
         }
     }
     for host in managers() {
         if !check::serving().contains(&host) {
-            return Some(format!("h{host} is to be a manager and is none"));
+            return Some(format!("h{host} should be a manager, but its manager is not running"));
         }
     }
     if check::leader().is_none() {
-        return Some("nobody leads".to_owned());
+        return Some("there is no leader".to_owned());
     }
     if !workload::all_verified() {
         return Some(format!(
-            "clients {:?} have not verified what they know",
+            "clients {:?} have not verified their objects",
             workload::unverified()
         ));
     }
@@ -741,14 +743,14 @@ fn unwell(sim: &Sim) -> Option<String> {
             return Some(format!("h{host} is at {}, not at {newest}", state.index()));
         }
         if !check::same_objects(state, &states[0].1) {
-            return Some(format!("h{host} holds another state than h{}", states[0].0));
+            return Some(format!("h{host} has a different state from h{}", states[0].0));
         }
     }
     let state = &states.first()?.1;
     crate::goal::missing(state, &machines)
 }
 
-/// Faults so far.
+/// Returns the number of faults injected so far.
 pub fn faults() -> u64 {
-    with(|stage| stage.faults)
+    with(|scenario| scenario.faults)
 }

@@ -1,4 +1,4 @@
-//! Runs seeds, each in a process of its own, and says how they went.
+//! Runs each seed in its own process and reports the results.
 
 #[cfg(feature = "museum")]
 use std::collections::BTreeMap;
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use crate::Args;
 
-/// What one seed's process has said.
+/// The result of one seed.
 pub struct Verdict {
-    /// Its trace's hash, and what was simulated.
+    /// Hash of the event trace.
     pub trace: String,
     /// Simulated time.
     pub simulated: Duration,
-    /// Why it failed.
+    /// The reason for the failure, if the seed failed.
     pub failure: Option<String>,
 }
 
@@ -31,7 +31,7 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
     command
         .arg("--one")
         .arg(seed.to_string())
-        .args(args.passed_on())
+        .args(args.seed_args())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
@@ -39,14 +39,14 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
         Ok(output) => output,
         Err(error) => return failed(format!("its process cannot be started: {error}")),
     };
-    let said = String::from_utf8_lossy(&output.stdout);
-    let Some(at) = said.find("verdict ") else {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let Some(at) = stdout.find("verdict ") else {
         let last = String::from_utf8_lossy(&output.stderr);
         let last: Vec<&str> = last.lines().rev().take(40).collect();
         let last: Vec<&str> = last.into_iter().rev().collect();
         return failed(format!("{}: {}", output.status, last.join("\n")));
     };
-    let mut words = said[at..].splitn(5, ' ').skip(1);
+    let mut words = stdout[at..].splitn(5, ' ').skip(1);
     let mut word = || words.next().unwrap_or_default().trim().to_owned();
     let (outcome, trace, simulated) = (word(), word(), word());
     let rest = word();
@@ -57,7 +57,8 @@ pub fn child(args: &Args, seed: u64) -> Verdict {
     }
 }
 
-/// How to run a seed again, by the same program: another build may check more, or less.
+/// Returns the command that replays a seed with the same binary; other builds may check
+/// differently.
 pub fn replay(args: &Args, seed: u64) -> String {
     let program = std::env::var("SWARM_BIN_DIR").unwrap_or_default();
     let mut line = match program.is_empty() {
@@ -65,14 +66,14 @@ pub fn replay(args: &Args, seed: u64) -> String {
         false => format!("SWARM_BIN_DIR={program} "),
     };
     line.push_str(&format!("tests/sim --seed {seed}"));
-    for word in args.passed_on() {
+    for word in args.seed_args() {
         line.push(' ');
         line.push_str(&word);
     }
     line
 }
 
-/// Runs seed after seed; true if none failed.
+/// Runs `count` seeds in parallel, and succeeds if all pass.
 pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(0);
@@ -95,7 +96,7 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
                     all.1 += verdict.simulated;
                     if let Some(reason) = verdict.failure {
                         println!(
-                            "seed {seed} FAILED: {reason}\n  again: {}",
+                            "seed {seed} FAILED: {reason}\n  replay: {}",
                             replay(args, seed)
                         );
                         all.2.push(seed);
@@ -126,28 +127,28 @@ pub fn many(args: &Args, first: u64, count: u64) -> ExitCode {
     }
 }
 
-/// Runs seed after seed until one fails with the bug of `args` and passes without it: which, and
-/// why. The earliest of those that were begun. `sound` remembers how seeds go without a bug.
+/// Runs seeds until one fails with the bug in `args` and passes without it. Returns the lowest such
+/// seed among those started, with its failure. `baseline` caches the results without a bug.
 #[cfg(feature = "museum")]
 pub fn until_caught(
     args: &Args,
     first: u64,
     count: u64,
-    sound: &Mutex<BTreeMap<u64, bool>>,
+    baseline: &Mutex<BTreeMap<u64, bool>>,
 ) -> Option<(u64, String)> {
     let without = Args {
         bug: None,
         ..args.clone()
     };
     let passes = |seed: u64| {
-        let known = |sound: &Mutex<BTreeMap<u64, bool>>| {
-            let sound = sound.lock().unwrap_or_else(PoisonError::into_inner);
-            sound.get(&seed).copied()
+        let known = |baseline: &Mutex<BTreeMap<u64, bool>>| {
+            let baseline = baseline.lock().unwrap_or_else(PoisonError::into_inner);
+            baseline.get(&seed).copied()
         };
-        known(sound).unwrap_or_else(|| {
+        known(baseline).unwrap_or_else(|| {
             let passes = child(&without, seed).failure.is_none();
-            let mut sound = sound.lock().unwrap_or_else(PoisonError::into_inner);
-            sound.insert(seed, passes);
+            let mut baseline = baseline.lock().unwrap_or_else(PoisonError::into_inner);
+            baseline.insert(seed, passes);
             passes
         })
     };
@@ -189,7 +190,7 @@ pub fn all_twice(args: &Args, seeds: std::ops::Range<u64>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Runs a seed twice: it must do the same both times.
+/// Runs a seed twice and checks that both traces match.
 fn twice(args: &Args, seed: u64) -> ExitCode {
     let (one, two) = std::thread::scope(|scope| {
         let one = scope.spawn(|| child(args, seed));
@@ -202,7 +203,7 @@ fn twice(args: &Args, seed: u64) -> ExitCode {
     for verdict in [&one, &two] {
         if let Some(reason) = &verdict.failure {
             println!(
-                "seed {seed} FAILED: {reason}\n  again: {}",
+                "seed {seed} FAILED: {reason}\n  replay: {}",
                 replay(args, seed)
             );
             return ExitCode::FAILURE;
@@ -210,7 +211,7 @@ fn twice(args: &Args, seed: u64) -> ExitCode {
     }
     if one.trace != two.trace {
         println!(
-            "seed {seed} is not the same twice: {} and {}",
+            "seed {seed} is not deterministic: traces {} and {}",
             one.trace, two.trace
         );
         return ExitCode::FAILURE;

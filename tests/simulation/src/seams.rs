@@ -1,4 +1,4 @@
-//! What the product's seams are plugged into: the simulated network, and the disk's moods.
+//! Implements the product's network and disk traits: the simulated network, and disk faults.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,16 +10,16 @@ use parking_lot::Mutex;
 use swarm_disk::memory::Weather;
 use swarm_identity::net::{Acceptor, BoxStream, Net};
 
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::net::{SimListener, SimStream};
 use crate::world::{self, MICRO};
 
-/// The simulated network, as the product knows it.
+/// The simulated network, as an implementation of [`Net`].
 #[derive(Clone, Copy, Debug)]
 pub struct SimNet;
 
 impl SimNet {
-    /// To give away.
+    /// Returns the network as a shared trait object.
     pub fn shared() -> Arc<dyn Net> {
         Arc::new(Self)
     }
@@ -53,43 +53,43 @@ impl Acceptor for SimListener {
     }
 }
 
-/// How a host's disk is at the moment.
+/// The faults currently injected into a host's disk.
 #[derive(Debug)]
-pub struct DiskMood {
-    dice: Mutex<Dice>,
+pub struct DiskFaults {
+    rng: Mutex<Rng>,
     /// Mean time of a sync, nanoseconds.
     sync_mean: AtomicU64,
-    /// Until then no sync is completed, simulated nanoseconds.
+    /// Simulated time in nanoseconds until which no sync completes.
     stalled_until: AtomicU64,
-    /// Syncs and writes fail.
+    /// Whether syncs and writes fail with `ENOSPC`.
     failing: AtomicBool,
 }
 
-/// A sync takes about so long on a good disk.
+/// Mean duration of a sync on a healthy disk, in nanoseconds.
 const SYNC: u64 = 150 * MICRO;
 
-impl DiskMood {
-    /// A good one.
-    pub fn new(dice: Dice) -> Arc<Self> {
+impl DiskFaults {
+    /// Creates the state of a healthy disk.
+    pub fn new(rng: Rng) -> Arc<Self> {
         Arc::new(Self {
-            dice: Mutex::new(dice),
+            rng: Mutex::new(rng),
             sync_mean: AtomicU64::new(SYNC),
             stalled_until: AtomicU64::new(0),
             failing: AtomicBool::new(false),
         })
     }
 
-    /// Sets how long syncs take from now on; `None`: as a good disk's.
+    /// Sets the mean duration of a sync. `None` restores that of a healthy disk.
     pub fn set_slow(&self, mean: Option<u64>) {
         self.sync_mean.store(mean.unwrap_or(SYNC), Relaxed);
     }
 
-    /// No sync is completed before that time.
+    /// Blocks all syncs until the given time.
     pub fn stall(&self, until: u64) {
         self.stalled_until.fetch_max(until, Relaxed);
     }
 
-    /// Whether everything fails from now on.
+    /// Sets whether syncs and writes fail.
     pub fn set_failing(&self, failing: bool) {
         self.failing.store(failing, Relaxed);
     }
@@ -103,10 +103,10 @@ impl DiskMood {
 }
 
 #[async_trait::async_trait]
-impl Weather for DiskMood {
+impl Weather for DiskFaults {
     async fn sync(&self, _: &Path) -> io::Result<()> {
         let mean = self.sync_mean.load(Relaxed);
-        let takes = mean / 2 + self.dice.lock().around(mean / 2);
+        let takes = mean / 2 + self.rng.lock().around(mean / 2);
         world::sleep(takes).await;
         let stalled = self.stalled_until.load(Relaxed);
         let now = world::now();

@@ -1,8 +1,8 @@
-//! Clients of the Control API, and what each of them knows for certain.
+//! Simulated Control API clients, which issue random requests and check for linearizability.
 //!
-//! A client owns the objects whose names begin with its own, so that it can say what each must
-//! hold: the last write that was acknowledged, or one of those after it whose outcome is not
-//! known. A read that begins after an acknowledged write must see it, on whichever manager.
+//! Each client owns the objects whose names start with its own name, so it knows their valid
+//! values: the last acknowledged write, or a later write with an unknown outcome. A read that
+//! starts after an acknowledged write must see that write, on any manager.
 
 mod secrets;
 mod spec;
@@ -26,36 +26,36 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::check;
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::machine::addr_of;
 use crate::seams::SimNet;
 use crate::world::{self, HostId, SECOND};
 
-use self::spec::Shape;
+use self::spec::ServiceKind;
 
-/// A caller's patience with one request.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// Objects of a kind that one client has at most.
+/// Timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Limit of services, and of networks, per client.
 const OWNED_MAX: usize = 6;
-/// Sizes of small networks, and how many replicas a service on one has at most: there is room for all of
-/// one client's services with their virtual addresses, though not for all updates at once. So tasks wait for
-/// addresses that others are about to give back.
+/// Prefix lengths of small networks, each with the replica limit of a service on it. All of a
+/// client's services and their VIPs fit, but not while all update at once, so tasks must wait for
+/// addresses that other tasks release.
 const SMALL: [(u8, u64); 2] = [(27, 2), (28, 1)];
 
-/// What became of requests.
+/// Statistics of client requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     /// Acknowledged writes.
     pub acknowledged: u64,
-    /// Writes that were refused.
+    /// Rejected writes.
     pub refused: u64,
     /// Writes of unknown outcome.
     pub unknown: u64,
-    /// Reads that were answered.
+    /// Completed reads.
     pub reads: u64,
-    /// Messages of watches.
+    /// Watch messages received.
     pub watched: u64,
-    /// Watches that went on from where another ended.
+    /// Watches resumed from an earlier index.
     pub resumed: u64,
 }
 
@@ -64,7 +64,7 @@ thread_local! {
     static DONE: RefCell<BTreeMap<String, bool>> = RefCell::default();
 }
 
-/// What became of requests so far.
+/// Returns the request statistics so far.
 pub fn counts() -> Counts {
     COUNTS.with(|counts| *counts.borrow())
 }
@@ -73,12 +73,12 @@ fn count(change: impl FnOnce(&mut Counts)) {
     COUNTS.with(|counts| change(&mut counts.borrow_mut()));
 }
 
-/// Whether every client has verified all it knows.
+/// Returns whether every client has verified all its objects.
 pub fn all_verified() -> bool {
     DONE.with(|done| done.borrow().values().all(|done| *done))
 }
 
-/// Who has not verified all yet.
+/// Returns the names of the clients that have not finished verifying.
 pub fn unverified() -> Vec<String> {
     DONE.with(|done| {
         let done = done.borrow();
@@ -87,9 +87,9 @@ pub fn unverified() -> Vec<String> {
     })
 }
 
-/// What a client does.
+/// The operations that a client performs.
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum Operation {
     CreateService,
     UpdateService,
     RollbackService,
@@ -109,50 +109,51 @@ enum Deed {
     RotateToken,
 }
 
-/// How often each of them comes, at first.
-const DEEDS: [(Deed, u64); 17] = [
-    (Deed::CreateService, 25),
-    (Deed::UpdateService, 25),
-    (Deed::RollbackService, 8),
-    (Deed::RemoveService, 12),
-    (Deed::ReadService, 12),
-    (Deed::CreateNetwork, 8),
-    (Deed::RemoveNetwork, 6),
-    (Deed::ReadNetwork, 7),
-    (Deed::CreateSecret, 6),
-    (Deed::UpdateSecret, 6),
-    (Deed::RemoveSecret, 3),
-    (Deed::ReadSecret, 3),
-    (Deed::DeployStack, 9),
-    (Deed::UndoStack, 3),
-    (Deed::RemoveStack, 2),
-    (Deed::ReadStack, 3),
-    (Deed::RotateToken, 5),
+/// Base weights of the operations, which each client then randomizes.
+const OPERATIONS: [(Operation, u64); 17] = [
+    (Operation::CreateService, 25),
+    (Operation::UpdateService, 25),
+    (Operation::RollbackService, 8),
+    (Operation::RemoveService, 12),
+    (Operation::ReadService, 12),
+    (Operation::CreateNetwork, 8),
+    (Operation::RemoveNetwork, 6),
+    (Operation::ReadNetwork, 7),
+    (Operation::CreateSecret, 6),
+    (Operation::UpdateSecret, 6),
+    (Operation::RemoveSecret, 3),
+    (Operation::ReadSecret, 3),
+    (Operation::DeployStack, 9),
+    (Operation::UndoStack, 3),
+    (Operation::RemoveStack, 2),
+    (Operation::ReadStack, 3),
+    (Operation::RotateToken, 5),
 ];
 
-/// What a client knows of one object. Marks are numbers that its writes carry.
+/// A client's model of one object. Each write carries a unique number, its mark, in a label.
 #[derive(Debug, Default)]
 struct Owned {
-    /// The mark of the newest write known to have happened; 0: none is.
+    /// The mark of the latest write known to have taken effect; 0 if none.
     known: u64,
     /// Marks of later writes of unknown outcome.
     maybe: Vec<u64>,
-    /// A removal was tried.
+    /// Whether a removal was attempted.
     maybe_removed: bool,
-    /// A removal was acknowledged.
+    /// Whether a removal was acknowledged.
     removed: bool,
-    /// A write of unknown outcome may still happen, after others: nothing is known any more, and nobody writes it again.
-    unsure: bool,
-    /// The mark before the newest known one, if that is certain.
+    /// Whether a write with an unknown outcome could still overtake later ones. The object is then
+    /// no longer checked or written.
+    indeterminate: bool,
+    /// The mark that preceded `known`, if certain.
     before: Option<u64>,
     id: String,
     version: u64,
-    /// Of a small network, whose addresses are soon given out again: replicas of a service on it at most.
+    /// For a small network, whose addresses are reused quickly: the replica limit of its services.
     replicas_max: Option<u64>,
 }
 
 impl Owned {
-    /// The first write is on its way.
+    /// Creates the model of an object whose first write is in flight.
     fn tried(mark: u64) -> Self {
         Self {
             maybe: vec![mark],
@@ -160,12 +161,12 @@ impl Owned {
         }
     }
 
-    /// Whether it can be changed: it is there, as far as its owner knows.
+    /// Returns whether the object is believed to exist and may be updated.
     fn is_live(&self) -> bool {
-        !self.removed && !self.maybe_removed && !self.unsure
+        !self.removed && !self.maybe_removed && !self.indeterminate
     }
 
-    /// A write did not happen.
+    /// Records that a write was rejected.
     fn refused(&mut self, mark: u64) {
         self.maybe.retain(|maybe| *maybe != mark);
     }
@@ -175,10 +176,10 @@ impl Owned {
         self.maybe.clear();
     }
 
-    /// What is there now, if that can be.
-    fn saw(&mut self, mark: Option<u64>) -> Result<(), String> {
+    /// Checks a read result (`None` for not found) against the model, and updates the model.
+    fn observe(&mut self, mark: Option<u64>) -> Result<(), String> {
         match mark {
-            _ if self.unsure => Ok(()),
+            _ if self.indeterminate => Ok(()),
             None if self.maybe_removed || self.removed || self.known == 0 => {
                 if self.known != 0 {
                     self.removed = true;
@@ -186,7 +187,7 @@ impl Owned {
                 Ok(())
             }
             None => Err(format!("write {} was acknowledged and is gone", self.known)),
-            Some(_) if self.removed => Err("it was removed and is back".to_owned()),
+            Some(_) if self.removed => Err("the object reappeared after its removal".to_owned()),
             Some(mark) if mark == self.known => Ok(()),
             Some(mark) => match self.maybe.iter().position(|maybe| *maybe == mark) {
                 Some(at) => {
@@ -195,7 +196,8 @@ impl Owned {
                     Ok(())
                 }
                 None => Err(format!(
-                    "it holds write {mark}, where {} was acknowledged and {:?} are not known",
+                    "read write {mark}, but {} was acknowledged and only {:?} have unknown \
+                     outcomes",
                     self.known, self.maybe
                 )),
             },
@@ -203,7 +205,7 @@ impl Owned {
     }
 }
 
-/// Which write a service's spec is from.
+/// Returns the mark of the write that produced a service's spec.
 fn mark_of(spec: &ServiceSpec) -> Option<u64> {
     mark_in(spec.annotations.as_ref())
 }
@@ -225,14 +227,14 @@ enum Outcome<T> {
     Unknown,
 }
 
-/// One client.
+/// A simulated API client.
 pub struct Client {
     name: String,
-    dice: Dice,
-    /// Puts all services on one network, if it has a small one, where addresses come back soon.
-    crowds: bool,
-    /// How often it does what.
-    deeds: Vec<(Deed, u64)>,
+    rng: Rng,
+    /// Whether to put all services on one small network, if there is one, to force address reuse.
+    prefers_small_network: bool,
+    /// This client's operation weights.
+    operations: Vec<(Operation, u64)>,
     identity: Option<Arc<Identity>>,
     channels: BTreeMap<HostId, Channel>,
     services: BTreeMap<String, Owned>,
@@ -244,15 +246,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of this name.
+    /// Creates a client with the given name.
     pub fn new(seed: u64, name: &str) -> Self {
         DONE.with(|done| done.borrow_mut().insert(name.to_owned(), false));
-        let mut dice = Dice::new(seed, name);
+        let mut rng = Rng::new(seed, name);
         Self {
             name: name.to_owned(),
-            deeds: dice.stress(&DEEDS),
-            crowds: dice.once_in(2),
-            dice,
+            operations: rng.stress(&OPERATIONS),
+            prefers_small_network: rng.once_in(2),
+            rng,
             identity: None,
             channels: BTreeMap::new(),
             services: BTreeMap::new(),
@@ -264,29 +266,29 @@ impl Client {
         }
     }
 
-    /// Does what users do until the plan says to stop, then verifies all that is known.
+    /// Issues random requests until faults end, then verifies all its objects.
     pub async fn run(mut self) {
         while !crate::plan::healing() {
             self.one().await;
-            let pause = self.dice.around(crate::plan::client_pause());
+            let pause = self.rng.around(crate::plan::client_pause());
             world::sleep(pause).await;
         }
         let all = [
-            (Deed::ReadService, &self.services),
-            (Deed::ReadNetwork, &self.networks),
-            (Deed::ReadSecret, &self.secrets),
-            (Deed::ReadStack, &self.stacks),
+            (Operation::ReadService, &self.services),
+            (Operation::ReadNetwork, &self.networks),
+            (Operation::ReadSecret, &self.secrets),
+            (Operation::ReadStack, &self.stacks),
         ];
-        let names = |(read, owned): (Deed, &BTreeMap<String, Owned>)| {
+        let names = |(read, owned): (Operation, &BTreeMap<String, Owned>)| {
             let names = owned.keys().map(|name| (read, name.clone()));
             names.collect::<Vec<_>>()
         };
-        let mut open: Vec<(Deed, String)> = all.into_iter().flat_map(names).collect();
+        let mut open: Vec<(Operation, String)> = all.into_iter().flat_map(names).collect();
         while let Some((read, name)) = open.pop() {
             let known = match read {
-                Deed::ReadService => self.read_service(&name).await,
-                Deed::ReadNetwork => self.read_network(&name).await,
-                Deed::ReadSecret => self.read_secret(&name).await,
+                Operation::ReadService => self.read_service(&name).await,
+                Operation::ReadNetwork => self.read_network(&name).await,
+                Operation::ReadSecret => self.read_secret(&name).await,
                 _ => self.read_stack(&name).await,
             };
             if !known {
@@ -298,7 +300,7 @@ impl Client {
         std::future::pending::<()>().await;
     }
 
-    /// Does what administrators do, and what they must after machines were lost.
+    /// Acts as the administrator: changes roles and availability, and removes stale nodes.
     pub async fn administer(mut self) {
         loop {
             let healing = crate::plan::healing();
@@ -308,8 +310,8 @@ impl Client {
                 })
                 .await;
             if let Outcome::Done(list) = outcome {
-                let busy = self.tidy(&list.nodes).await;
-                self.dismiss(&list.nodes).await;
+                let busy = self.remove_stale_nodes(&list.nodes).await;
+                self.remove_worker(&list.nodes).await;
                 if healing {
                     let open = self.activate(&list.nodes).await;
                     let done = !open && !busy;
@@ -319,13 +321,14 @@ impl Client {
                 }
             }
             let pause = if healing { SECOND } else { 2 * SECOND };
-            let pause = self.dice.around(pause);
+            let pause = self.rng.around(pause);
             world::sleep(pause).await;
         }
     }
 
-    /// Takes out nodes whose machine is another node by now. Whether there are any.
-    async fn tidy(&mut self, nodes: &[Node]) -> bool {
+    /// Demotes and removes nodes whose machine has rejoined under a new ID. Returns whether any
+    /// exist.
+    async fn remove_stale_nodes(&mut self, nodes: &[Node]) -> bool {
         let Some(state) = check::newest() else {
             return false;
         };
@@ -353,9 +356,9 @@ impl Client {
         !stale.is_empty()
     }
 
-    /// Removes a worker that lives, if one is to be.
-    async fn dismiss(&mut self, nodes: &[Node]) {
-        let Some(id) = crate::plan::dismissed() else {
+    /// Removes the running worker that the scenario selected, if any.
+    async fn remove_worker(&mut self, nodes: &[Node]) {
+        let Some(id) = crate::plan::node_to_remove() else {
             return;
         };
         let worker = nodes.iter().find(|node| {
@@ -383,7 +386,7 @@ impl Client {
             .await;
     }
 
-    /// Whether some node was not active.
+    /// Sets all nodes to active, and returns whether any was not.
     async fn activate(&mut self, nodes: &[Node]) -> bool {
         let mut open = false;
         for node in nodes {
@@ -401,7 +404,7 @@ impl Client {
     }
 
     async fn change_node(&mut self, nodes: &[Node]) {
-        let Some(node) = self.dice.pick(nodes).cloned() else {
+        let Some(node) = self.rng.pick(nodes).cloned() else {
             return;
         };
         let mut spec = node.spec.clone().unwrap_or_default();
@@ -410,7 +413,7 @@ impl Client {
             spec.is_some_and(|spec| spec.desired_role() == NodeRole::Manager)
         });
         let managers = managers.count();
-        match self.dice.below(100) {
+        match self.rng.below(100) {
             0..40 => {
                 let all = [
                     NodeAvailability::Active,
@@ -418,11 +421,11 @@ impl Client {
                     NodeAvailability::Pause,
                     NodeAvailability::Drain,
                 ];
-                let chosen = self.dice.pick(&all).copied().unwrap_or_default();
+                let chosen = self.rng.pick(&all).copied().unwrap_or_default();
                 spec.set_availability(chosen);
             }
             40..55 => {
-                let value = self.dice.below(3).to_string();
+                let value = self.rng.below(3).to_string();
                 let annotations = spec.annotations.get_or_insert_default();
                 annotations.labels.insert("zone".to_owned(), value);
             }
@@ -443,8 +446,8 @@ impl Client {
         }
         let identity = self.identity.clone()?;
         let managers = crate::plan::managers();
-        let host = *self.dice.pick(&managers)?;
-        if self.dice.once_in(10) {
+        let host = *self.rng.pick(&managers)?;
+        if self.rng.once_in(10) {
             self.channels.remove(&host);
         }
         let channel = match self.channels.get(&host) {
@@ -465,16 +468,16 @@ impl Client {
         let Some(client) = self.control() else {
             return Outcome::Unknown;
         };
-        let answer = tokio::time::timeout(PATIENCE, call(client)).await;
-        self.judge(answer)
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, call(client)).await;
+        self.classify(response)
     }
 
-    fn judge<T>(
+    fn classify<T>(
         &mut self,
-        answer: Result<Result<tonic::Response<T>, Status>, tokio::time::error::Elapsed>,
+        response: Result<Result<tonic::Response<T>, Status>, tokio::time::error::Elapsed>,
     ) -> Outcome<T> {
-        match answer {
-            Ok(Ok(answer)) => Outcome::Done(answer.into_inner()),
+        match response {
+            Ok(Ok(response)) => Outcome::Done(response.into_inner()),
             Ok(Err(status)) => match status.code() {
                 Code::InvalidArgument
                 | Code::NotFound
@@ -489,7 +492,7 @@ impl Client {
                         status.code(),
                         Code::PermissionDenied | Code::Unauthenticated
                     ) {
-                        // The manager whose certificate this is may be none any more.
+                        // The manager whose certificate the client uses may have been demoted.
                         self.identity = None;
                         self.channels.clear();
                     }
@@ -522,45 +525,45 @@ impl Client {
     }
 
     async fn one(&mut self) {
-        match self.dice.weighted(&self.deeds) {
-            Deed::CreateService => self.create_service().await,
-            Deed::UpdateService => self.update_service().await,
-            Deed::RollbackService => self.rollback_service().await,
-            Deed::RemoveService => self.remove_service().await,
-            Deed::ReadService => {
+        match self.rng.weighted(&self.operations) {
+            Operation::CreateService => self.create_service().await,
+            Operation::UpdateService => self.update_service().await,
+            Operation::RollbackService => self.rollback_service().await,
+            Operation::RemoveService => self.remove_service().await,
+            Operation::ReadService => {
                 let names: Vec<String> = self.services.keys().cloned().collect();
-                if let Some(name) = self.dice.pick(&names).cloned() {
+                if let Some(name) = self.rng.pick(&names).cloned() {
                     self.read_service(&name).await;
                 }
             }
-            Deed::CreateNetwork => self.create_network().await,
-            Deed::RemoveNetwork => self.remove_network().await,
-            Deed::ReadNetwork => {
+            Operation::CreateNetwork => self.create_network().await,
+            Operation::RemoveNetwork => self.remove_network().await,
+            Operation::ReadNetwork => {
                 let names: Vec<String> = self.networks.keys().cloned().collect();
-                if let Some(name) = self.dice.pick(&names).cloned() {
+                if let Some(name) = self.rng.pick(&names).cloned() {
                     self.read_network(&name).await;
                 }
             }
-            Deed::CreateSecret => self.create_secret().await,
-            Deed::UpdateSecret => self.update_secret().await,
-            Deed::RemoveSecret => self.remove_secret().await,
-            Deed::ReadSecret => {
+            Operation::CreateSecret => self.create_secret().await,
+            Operation::UpdateSecret => self.update_secret().await,
+            Operation::RemoveSecret => self.remove_secret().await,
+            Operation::ReadSecret => {
                 let names: Vec<String> = self.secrets.keys().cloned().collect();
-                if let Some(name) = self.dice.pick(&names).cloned() {
+                if let Some(name) = self.rng.pick(&names).cloned() {
                     self.read_secret(&name).await;
                 }
             }
-            Deed::DeployStack => self.deploy_stack().await,
-            Deed::UndoStack => self.undo_stack().await,
-            Deed::RemoveStack => self.remove_stack().await,
-            Deed::ReadStack => {
+            Operation::DeployStack => self.deploy_stack().await,
+            Operation::UndoStack => self.undo_stack().await,
+            Operation::RemoveStack => self.remove_stack().await,
+            Operation::ReadStack => {
                 let names: Vec<String> = self.stacks.keys().cloned().collect();
-                if let Some(name) = self.dice.pick(&names).cloned() {
+                if let Some(name) = self.rng.pick(&names).cloned() {
                     self.read_stack(&name).await;
                 }
             }
-            Deed::RotateToken => {
-                let role = self.dice.below(2) as i32;
+            Operation::RotateToken => {
+                let role = self.rng.below(2) as i32;
                 let request = RotateJoinTokenRequest { role };
                 self.write(|mut client| async move { client.rotate_join_token(request).await })
                     .await;
@@ -568,11 +571,11 @@ impl Client {
         }
     }
 
-    /// One of the objects that can be changed.
+    /// Picks a random object that may be updated.
     fn pick_live(&mut self, all: impl Fn(&Self) -> &BTreeMap<String, Owned>) -> Option<String> {
         let live = all(self).iter().filter(|(_, owned)| owned.is_live());
         let names: Vec<String> = live.map(|(name, _)| name.clone()).collect();
-        self.dice.pick(&names).cloned()
+        self.rng.pick(&names).cloned()
     }
 
     fn mark(&mut self) -> u64 {
@@ -608,7 +611,7 @@ impl Client {
             })
             .await;
         match outcome {
-            Outcome::Done(answer) => self.learn(&name, mark, answer.service),
+            Outcome::Done(response) => self.learn(&name, mark, response.service),
             Outcome::Refused(_) => {
                 self.services.remove(&name);
             }
@@ -624,7 +627,7 @@ impl Client {
         if let Some(service) = service {
             let version = service.version();
             if version < owned.version {
-                check::complain(format!(
+                check::report_violation(format!(
                     "the version of {name} went back from {} to {version}",
                     owned.version
                 ));
@@ -650,11 +653,11 @@ impl Client {
             return;
         };
         let mark = self.mark();
-        let shape = Shape::of(now.spec.as_ref());
-        if self.dice.once_in(5) {
+        let shape = ServiceKind::of(now.spec.as_ref());
+        if self.rng.once_in(5) {
             return self.update_twice(&name, now, shape).await;
         }
-        let stale = self.dice.once_in(12);
+        let stale = self.rng.once_in(12);
         let version = now.version().saturating_sub(u64::from(stale));
         let request = UpdateServiceRequest {
             service_id: now.id,
@@ -669,7 +672,7 @@ impl Client {
             .await;
         match outcome {
             Outcome::Done(_) if stale => {
-                check::complain(format!("{name}: an update of an old version was taken"));
+                check::report_violation(format!("{name}: an update based on a stale version was accepted"));
             }
             Outcome::Done(service) => self.learn(&name, mark, Some(service)),
             Outcome::Refused(_) => {
@@ -681,7 +684,7 @@ impl Client {
         }
     }
 
-    /// Puts the spec before back. What its owner knows then is the write that it carries.
+    /// Rolls a service back to its previous spec, whose mark then becomes the expected value.
     async fn rollback_service(&mut self) {
         let Some(name) = self.pick_live(|client| &client.services) else {
             return;
@@ -699,7 +702,7 @@ impl Client {
             return;
         };
         let Some(mark) = before.spec.as_ref().and_then(mark_of) else {
-            return check::complain(format!("a former spec of {name} has no mark"));
+            return check::report_violation(format!("a former spec of {name} has no mark"));
         };
         let request = RollbackServiceRequest {
             r#ref: name.clone(),
@@ -715,7 +718,7 @@ impl Client {
         match outcome {
             Outcome::Done(service) => {
                 if service.spec.as_ref().and_then(mark_of) != Some(mark) {
-                    check::complain(format!("{name} went back to another spec than {mark}"));
+                    check::report_violation(format!("{name} was rolled back to a spec other than {mark}"));
                 }
                 self.learn(&name, mark, Some(service));
             }
@@ -728,8 +731,8 @@ impl Client {
         }
     }
 
-    /// Two updates from one version at the same time, from any two managers: one is taken at most.
-    async fn update_twice(&mut self, name: &str, now: Service, shape: Shape) {
+    /// Sends two concurrent updates based on the same version. At most one may succeed.
+    async fn update_twice(&mut self, name: &str, now: Service, shape: ServiceKind) {
         let (one, other) = (self.mark(), self.mark());
         let mut request = |mark| UpdateServiceRequest {
             service_id: now.id.clone(),
@@ -744,14 +747,14 @@ impl Client {
             owned.maybe.extend([one, other]);
         }
         let (left, right) = futures::future::join(
-            tokio::time::timeout(PATIENCE, left.update_service(first)),
-            tokio::time::timeout(PATIENCE, right.update_service(second)),
+            tokio::time::timeout(REQUEST_TIMEOUT, left.update_service(first)),
+            tokio::time::timeout(REQUEST_TIMEOUT, right.update_service(second)),
         )
         .await;
-        let outcomes = [(one, self.judge(left)), (other, self.judge(right))];
+        let outcomes = [(one, self.classify(left)), (other, self.classify(right))];
         let taken = |(_, outcome): &&(u64, Outcome<Service>)| matches!(outcome, Outcome::Done(_));
         if outcomes.iter().filter(taken).count() > 1 {
-            check::complain(format!("{name}: two updates from one version were taken"));
+            check::report_violation(format!("{name}: two updates based on the same version were accepted"));
         }
         for (mark, outcome) in outcomes {
             self.wrote(&outcome);
@@ -774,7 +777,7 @@ impl Client {
             .filter(|(_, owned)| !owned.removed)
             .map(|(name, _)| name.clone())
             .collect();
-        let Some(name) = self.dice.pick(&names).cloned() else {
+        let Some(name) = self.rng.pick(&names).cloned() else {
             return;
         };
         let before = match self.services.get_mut(&name) {
@@ -797,22 +800,22 @@ impl Client {
             Outcome::Refused(status) if status.code() == Code::NotFound => {
                 let mark = None;
                 owned.maybe_removed = before;
-                self.saw_service(&name, mark);
+                self.observe_service(&name, mark);
             }
             Outcome::Refused(_) => owned.maybe_removed = before,
             Outcome::Unknown => {}
         }
     }
 
-    fn saw_service(&mut self, name: &str, mark: Option<u64>) {
+    fn observe_service(&mut self, name: &str, mark: Option<u64>) {
         if let Some(owned) = self.services.get_mut(name)
-            && let Err(reason) = owned.saw(mark)
+            && let Err(reason) = owned.observe(mark)
         {
-            check::complain(format!("service {name}: {reason}"));
+            check::report_violation(format!("service {name}: {reason}"));
         }
     }
 
-    /// False if there was no answer.
+    /// Reads and checks a service. Returns false if the request did not complete.
     async fn read_service(&mut self, name: &str) -> bool {
         let reference = name.to_owned();
         let outcome = self
@@ -828,7 +831,7 @@ impl Client {
             _ => return false,
         };
         count(|counts| counts.reads += 1);
-        self.saw_service(name, mark);
+        self.observe_service(name, mark);
         true
     }
 
@@ -846,11 +849,11 @@ impl Client {
         let name = format!("{}-n{}", self.name, self.made);
         let mark = self.mark();
         let small = self
-            .dice
+            .rng
             .once_in(2)
-            .then(|| SMALL[self.dice.below(2) as usize]);
-        // In the cluster's pool, and now and then one that somebody else has.
-        let place = self.dice.below(2048);
+            .then(|| SMALL[self.rng.below(2) as usize]);
+        // Pick a subnet in the cluster's pool; it may collide with another client's.
+        let place = self.rng.below(2048);
         let length = small.map_or(0, |(length, _)| length);
         let subnet = format!("10.0.{}.{}/{length}", place / 8, place % 8 * 32);
         let pool = IpamPool {
@@ -860,7 +863,7 @@ impl Client {
         let spec = Some(NetworkSpec {
             annotations: marked(&name, mark),
             driver: "overlay".to_owned(),
-            internal: self.dice.once_in(4),
+            internal: self.rng.once_in(4),
             ipam: small.map(|_| IpamOptions {
                 configs: vec![pool],
                 ..Default::default()
@@ -901,7 +904,7 @@ impl Client {
             .filter(|(_, owned)| !owned.removed)
             .map(|(name, _)| name.clone())
             .collect();
-        let Some(name) = self.dice.pick(&names).cloned() else {
+        let Some(name) = self.rng.pick(&names).cloned() else {
             return;
         };
         let before = match self.networks.get_mut(&name) {
@@ -944,14 +947,14 @@ impl Client {
         };
         count(|counts| counts.reads += 1);
         if let Some(owned) = self.networks.get_mut(name)
-            && let Err(reason) = owned.saw(mark)
+            && let Err(reason) = owned.observe(mark)
         {
-            check::complain(format!("network {name}: {reason}"));
+            check::report_violation(format!("network {name}: {reason}"));
         }
         true
     }
 
-    /// Watches everything, from whichever manager, and goes on where another watch ended.
+    /// Watches all objects on random managers, resuming each watch where the previous one ended.
     pub async fn watch(mut self) {
         DONE.with(|done| done.borrow_mut().remove(&self.name));
         let mut from = 0;
@@ -965,7 +968,7 @@ impl Client {
                 .await
             {
                 Outcome::Refused(status) if status.code() == Code::OutOfRange => {
-                    // Forgotten, or not reached: a snapshot.
+                    // The index is compacted or not reached yet, so restart from a snapshot.
                     from = 0;
                     continue;
                 }
@@ -979,7 +982,7 @@ impl Client {
             }
             let mut complete = from > 0;
             let mut part = Vec::new();
-            let ends = self.dice.between(1, 60);
+            let ends = self.rng.between(1, 60);
             for _ in 0..ends {
                 let message = tokio::time::timeout(Duration::from_secs(20), stream.message());
                 let Ok(Ok(Some(message))) = message.await else {
@@ -1002,16 +1005,16 @@ impl Client {
                 if message.index == from {
                     continue;
                 }
-                // The index below an entry's says that more of the entry follows.
+                // A partial message carries the index below its entry's, so more events follow.
                 if let Some(whole) = check::watched(from, message.index, &part) {
                     from = message.index;
                     part.clear();
                     if let Err(reason) = whole {
-                        check::complain(format!("{}: {reason}", self.name));
+                        check::report_violation(format!("{}: {reason}", self.name));
                     }
                 }
             }
-            if self.dice.once_in(20) {
+            if self.rng.once_in(20) {
                 from = 0;
             }
         }

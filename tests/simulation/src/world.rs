@@ -1,7 +1,7 @@
-//! What all hosts share: simulated time, what is to happen when, the network, the trace.
+//! State shared by all hosts: simulated time, the event queue, the network and the trace.
 //!
-//! Lives in one thread-local place, because the hosts' code reaches it from inside its own
-//! futures. Borrowed for moments only, and never while code of a host runs.
+//! It is thread-local, because host code accesses it from inside futures. Borrows must be short and
+//! must never span a call into host code.
 
 use std::cell::RefCell;
 use std::cmp::Ordering;
@@ -13,29 +13,29 @@ use std::task::{Context, Poll, Waker};
 use crate::engine::Sim;
 use crate::net::{Fabric, NetEvent};
 
-/// Nanoseconds.
+/// One microsecond, in nanoseconds.
 pub const MICRO: u64 = 1_000;
-/// Nanoseconds.
+/// One millisecond, in nanoseconds.
 pub const MILLI: u64 = 1_000_000;
-/// Nanoseconds.
+/// One second, in nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// A host's place in the list of hosts.
+/// An index into the list of hosts.
 pub type HostId = usize;
 
-/// Something that happens at a point in time.
+/// A scheduled event.
 pub enum Event {
     /// The host's next timer.
     Timer { host: HostId, version: u64 },
-    /// Somebody on the host waits for this moment.
+    /// Wakes a task that is sleeping on the host.
     Wake {
         host: HostId,
         boot: u64,
         waker: Waker,
     },
-    /// On the network.
+    /// A network event.
     Net(NetEvent),
-    /// The driver does something: a fault, a step of the plan.
+    /// A callback on the engine, such as a fault or a step of the scenario.
     Call(Box<dyn FnOnce(&mut Sim)>),
 }
 
@@ -65,29 +65,29 @@ impl Ord for Scheduled {
     }
 }
 
-/// What the world knows of a host.
+/// The shared state of one host.
 #[derive(Debug, Default)]
 pub struct HostState {
-    /// Counts its starts. Whatever belongs to an earlier one is void.
+    /// Number of process starts. Events and sockets from an earlier start are ignored.
     pub boot: u64,
-    /// Its process runs.
+    /// Whether the process is running.
     pub up: bool,
-    /// Its kernel runs (answers, with a refusal, where no process listens).
+    /// Whether the kernel is running, and so refuses connections to closed ports.
     pub powered: bool,
-    /// Wakers to be woken when it is stepped next.
+    /// Wakers to fire at the host's next step.
     pub wakes: Vec<Waker>,
 }
 
-/// The shared part.
+/// The state shared by all hosts.
 pub struct World {
     now: u64,
     orders: u64,
     queue: BinaryHeap<Scheduled>,
     /// Hosts.
     pub hosts: Vec<HostState>,
-    /// The host that runs now.
+    /// The host that is currently running.
     pub running: Option<HostId>,
-    /// Hosts that have something to do.
+    /// Hosts with pending work.
     pub runnable: Vec<HostId>,
     /// The network.
     pub fabric: Fabric,
@@ -99,17 +99,17 @@ thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
 }
 
-/// Looks at or changes the world. Must not run code of a host.
+/// Calls `change` on the world. The closure must not run host code.
 pub fn with<T>(change: impl FnOnce(&mut World) -> T) -> T {
-    WORLD.with(|world| change(world.borrow_mut().as_mut().expect("the world is made")))
+    WORLD.with(|world| change(world.borrow_mut().as_mut().expect("the world is initialized")))
 }
 
-/// Whether there is one (not so when the process ends).
+/// Returns whether the world is accessible, which it is not during process exit.
 pub fn exists() -> bool {
     WORLD.try_with(|world| world.try_borrow().is_ok_and(|world| world.is_some())) == Ok(true)
 }
 
-/// Makes the world.
+/// Initializes the world.
 pub fn make(seed: u64) {
     let world = World {
         now: 0,
@@ -136,7 +136,7 @@ impl World {
         self.now
     }
 
-    /// Lets something happen.
+    /// Schedules an event.
     pub fn schedule(&mut self, at: u64, event: Event) {
         self.orders += 1;
         self.queue.push(Scheduled {
@@ -146,7 +146,7 @@ impl World {
         });
     }
 
-    /// The next thing that happens until `until`; time moves to it.
+    /// Pops the next event that is due by `until`, and advances time to it.
     pub fn pop(&mut self, until: u64) -> Option<Event> {
         if self.queue.peek()?.at > until {
             return None;
@@ -156,30 +156,30 @@ impl World {
         Some(next.event)
     }
 
-    /// Time moves, nothing happens.
+    /// Advances time without processing events.
     pub fn advance(&mut self, to: u64) {
         self.now = self.now.max(to);
     }
 
-    /// Things that are still to happen.
+    /// Returns the number of scheduled events.
     pub fn pending(&self) -> usize {
         self.queue.len()
     }
 
-    /// Wakes somebody when the host is stepped next, which is soon.
+    /// Queues a waker for the host's next step, and makes the host runnable.
     pub fn wake(&mut self, host: HostId, waker: Waker) {
         self.hosts[host].wakes.push(waker);
         self.make_runnable(host);
     }
 
-    /// The host has something to do.
+    /// Marks a running host as having pending work.
     pub fn make_runnable(&mut self, host: HostId) {
         if self.hosts[host].up && !self.runnable.contains(&host) {
             self.runnable.push(host);
         }
     }
 
-    /// Adds to the trace: the same seed must give the same words in the same order.
+    /// Adds a record to the trace hash. The same seed must produce the same records in order.
     pub fn trace(&mut self, kind: u64, a: u64, b: u64) {
         for word in [self.now, kind, a, b] {
             self.trace = (self.trace ^ word)
@@ -189,7 +189,7 @@ impl World {
         self.traced += 1;
     }
 
-    /// The trace so far, and how many things are in it.
+    /// Returns the trace hash and the number of records in it.
     pub fn trace_hash(&self) -> (u64, u64) {
         (self.trace, self.traced)
     }
@@ -200,7 +200,7 @@ pub fn trace(kind: u64, a: u64, b: u64) {
     with(|world| world.trace(kind, a, b));
 }
 
-/// A hash of bytes for the trace. Fast; says nothing about intent.
+/// Hashes bytes for the trace. Fast, and not cryptographic.
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = bytes.len() as u64;
     let mut chunks = bytes.chunks_exact(8);
@@ -216,12 +216,12 @@ pub fn digest(bytes: &[u8]) -> u64 {
     hash ^ (hash >> 32)
 }
 
-/// Something for the driver to do.
+/// Schedules a callback on the engine.
 pub fn call_at(at: u64, call: impl FnOnce(&mut Sim) + 'static) {
     with(|world| world.schedule(at, Event::Call(Box::new(call))));
 }
 
-/// Returns on the running host after so many simulated nanoseconds (tokio's timers have milliseconds).
+/// Sleeps for `nanos` simulated nanoseconds. tokio's timers have only millisecond resolution.
 pub fn sleep(nanos: u64) -> Sleep {
     Sleep {
         until: with(|world| world.now + nanos),

@@ -21,7 +21,7 @@ fn name(name: &str) -> &OsStr {
     OsStr::new(name)
 }
 
-/// What a file holds after each of many cuts.
+/// Returns the distinct contents of `file` across 400 power cuts.
 fn outcomes(write: impl Fn(&mut Disk), file: &str) -> BTreeSet<Option<Vec<u8>>> {
     (0..400)
         .map(|seed| {
@@ -33,7 +33,7 @@ fn outcomes(write: impl Fn(&mut Disk), file: &str) -> BTreeSet<Option<Vec<u8>>> 
 }
 
 #[test]
-fn what_was_synced_with_its_name_is_there_after_every_cut() {
+fn a_synced_file_with_a_synced_directory_survives_every_cut() {
     let found = outcomes(
         |disk| {
             let inode = disk.make(ROOT, name("a"), 0o600, false).unwrap();
@@ -47,7 +47,7 @@ fn what_was_synced_with_its_name_is_there_after_every_cut() {
 }
 
 #[test]
-fn a_name_without_a_sync_of_its_directory_may_be_lost_and_so_may_the_data_of_a_synced_name() {
+fn file_data_and_directory_entry_each_need_their_own_sync() {
     let synced_file = |disk: &mut Disk| {
         let inode = disk.make(ROOT, name("a"), 0o600, false).unwrap();
         disk.write(inode, 0, b"hello").unwrap();
@@ -61,13 +61,13 @@ fn a_name_without_a_sync_of_its_directory_may_be_lost_and_so_may_the_data_of_a_s
         disk.sync(ROOT).unwrap();
     };
     let found = outcomes(synced_name, "a");
-    // Nothing, all of it, and the size without the data.
+    // The file is empty, complete, or has its size but not its data.
     let expected = [Vec::new(), b"hello".to_vec(), vec![0; 5]].map(Some);
     assert_eq!(found, BTreeSet::from(expected));
 }
 
 #[test]
-fn a_rename_is_lost_or_kept_but_never_half() {
+fn a_rename_is_atomic() {
     let found: BTreeSet<_> = (0..400)
         .map(|seed| {
             let mut disk = disk(seed, false);
@@ -107,14 +107,14 @@ fn blocks_are_reordered_and_torn_and_hold_a_version_each() {
         assert!(found.contains(&Some(expected)));
     }
     for found in found.into_iter().flatten() {
-        // The third write is over the second: never seen without it.
+        // The third write follows the second, so no block has it without the second.
         let mixed = |block: &[u8]| block.contains(&3) && block.contains(&1);
         assert!(!found.chunks(512).any(mixed));
     }
 }
 
 #[test]
-fn a_lying_disk_keeps_nothing_for_sure() {
+fn a_lying_disk_can_lose_synced_data() {
     let lost = (0..50).any(|seed| {
         let mut disk = disk(seed, true);
         let inode = disk.make(ROOT, name("a"), 0o600, false).unwrap();

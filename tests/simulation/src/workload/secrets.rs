@@ -1,4 +1,4 @@
-//! Secrets: services have them in their containers, and get new containers when one is changed.
+//! Client operations on secrets. Updating a secret replaces the containers that use it.
 
 use swarm_proto::v1::{
     CreateFileRequest, FileSpec, GetFileRequest, RemoveFileRequest, UpdateFileRequest,
@@ -8,7 +8,7 @@ use tonic::Code;
 use super::{Client, Outcome, Owned, count, mark_in, marked};
 use crate::check;
 
-/// Secrets of one client at most.
+/// Limit of secrets per client.
 const SECRETS_MAX: usize = 3;
 
 fn secret(name: &str, mark: u64) -> Option<FileSpec> {
@@ -78,7 +78,7 @@ impl Client {
         }
     }
 
-    /// Refused while a service uses it.
+    /// Removes a secret. The managers reject this while a service uses it.
     pub(super) async fn remove_secret(&mut self) {
         let Some(name) = self.pick_live(|client| &client.secrets) else {
             return;
@@ -102,7 +102,7 @@ impl Client {
         }
     }
 
-    /// False if there was no answer.
+    /// Reads and checks a secret. Returns false if the request did not complete.
     pub(super) async fn read_secret(&mut self, name: &str) -> bool {
         let request = GetFileRequest {
             r#ref: name.to_owned(),
@@ -114,7 +114,7 @@ impl Client {
             Outcome::Done(secret) => {
                 let spec = secret.spec.unwrap_or_default();
                 if !spec.data.is_empty() {
-                    check::complain(format!("secret {name} was told"));
+                    check::report_violation(format!("the API returned the data of secret {name}"));
                 }
                 mark_in(spec.annotations.as_ref())
             }
@@ -123,9 +123,9 @@ impl Client {
         };
         count(|counts| counts.reads += 1);
         if let Some(owned) = self.secrets.get_mut(name)
-            && let Err(reason) = owned.saw(mark)
+            && let Err(reason) = owned.observe(mark)
         {
-            check::complain(format!("secret {name}: {reason}"));
+            check::report_violation(format!("secret {name}: {reason}"));
         }
         true
     }

@@ -1,4 +1,4 @@
-//! What clients ask of a service.
+//! Generates random service specs.
 
 use std::time::Duration;
 
@@ -13,20 +13,20 @@ use super::{Client, marked};
 use crate::fakes::JOB_IMAGE;
 use crate::world;
 
-/// Machines at most if global services are on networks: one of the default size has 61 addresses.
+/// Largest cluster in which global services attach to networks; a default network has 61 addresses.
 const GLOBAL_MAX: u64 = 8;
 
-/// How the tasks of a service are counted. It stays what it is.
+/// The mode of a service, which never changes after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum ServiceKind {
     Replicated,
     Global,
     ReplicatedJob,
     GlobalJob,
 }
 
-impl Shape {
-    /// That of a service that is there.
+impl ServiceKind {
+    /// Returns the mode of an existing service.
     pub(super) fn of(spec: Option<&ServiceSpec>) -> Self {
         let mode = spec.and_then(|spec| spec.mode.as_ref());
         match mode.and_then(|mode| mode.mode) {
@@ -47,61 +47,61 @@ impl Shape {
 }
 
 impl Client {
-    /// That of a new service.
-    pub(super) fn shape(&mut self) -> Shape {
-        match self.dice.below(10) {
-            0..6 => Shape::Replicated,
-            6..8 => Shape::Global,
-            8 => Shape::ReplicatedJob,
-            _ => Shape::GlobalJob,
+    /// Picks a random mode for a new service.
+    pub(super) fn shape(&mut self) -> ServiceKind {
+        match self.rng.below(10) {
+            0..6 => ServiceKind::Replicated,
+            6..8 => ServiceKind::Global,
+            8 => ServiceKind::ReplicatedJob,
+            _ => ServiceKind::GlobalJob,
         }
     }
 
-    /// A spec that can be fulfilled, on the client's own networks and with its own secrets.
-    pub(super) fn spec(&mut self, name: &str, mark: u64, shape: Shape) -> ServiceSpec {
+    /// Generates a schedulable spec that uses the client's own networks and secrets.
+    pub(super) fn spec(&mut self, name: &str, mark: u64, shape: ServiceKind) -> ServiceSpec {
         let (networks, tasks_max) = self.place(shape);
-        let port = (shape == Shape::Replicated && self.dice.once_in(5)).then(|| PortConfig {
+        let port = (shape == ServiceKind::Replicated && self.rng.once_in(5)).then(|| PortConfig {
             target_port: 80,
-            // One per service: how many there are must not decide whether all can be placed.
+            // Use a distinct port per service, so that port conflicts never prevent scheduling.
             published_port: port_of(name),
             publish_mode: PublishMode::Host.into(),
             ..Default::default()
         });
-        // On every node: few numbers, so that services meet; sometimes the cluster is to choose.
-        let everywhere = (!shape.is_job() && self.dice.once_in(3)).then(|| PortConfig {
+        // Ingress ports come from a small range, to provoke conflicts; 0 lets the cluster choose.
+        let everywhere = (!shape.is_job() && self.rng.once_in(3)).then(|| PortConfig {
             target_port: 81,
-            published_port: match self.dice.below(12) {
+            published_port: match self.rng.below(12) {
                 0 => 0,
                 number => 1000 + number as u32,
             },
             ..Default::default()
         });
-        // With a port of the host: nodes enough, also while an update starts first, and with one node excluded.
+        // With a host port, one replica fits even during a start-first update with a node excluded.
         let replicas_max = if port.is_some() { 1 } else { tasks_max };
         let mode = match shape {
-            Shape::Global => Mode::Global(GlobalMode {}),
-            Shape::GlobalJob => Mode::GlobalJob(GlobalJob {}),
-            Shape::Replicated => Mode::Replicated(ReplicatedMode {
-                replicas: Some(self.dice.between(0, replicas_max)),
+            ServiceKind::Global => Mode::Global(GlobalMode {}),
+            ServiceKind::GlobalJob => Mode::GlobalJob(GlobalJob {}),
+            ServiceKind::Replicated => Mode::Replicated(ReplicatedMode {
+                replicas: Some(self.rng.between(0, replicas_max)),
                 autoscale: None,
             }),
-            Shape::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
-                total_completions: Some(self.dice.between(1, 5)),
-                max_concurrent: Some(self.dice.between(1, tasks_max)),
+            ServiceKind::ReplicatedJob => Mode::ReplicatedJob(ReplicatedJob {
+                total_completions: Some(self.rng.between(1, 5)),
+                max_concurrent: Some(self.rng.between(1, tasks_max)),
             }),
         };
         let update = (!shape.is_job()).then(|| self.update());
         let machines = crate::plan::machines();
-        let constraint = self.dice.once_in(5);
+        let constraint = self.rng.once_in(5);
         let constraint =
-            constraint.then(|| format!("node.hostname != h{}", self.dice.below(machines)));
+            constraint.then(|| format!("node.hostname != h{}", self.rng.below(machines)));
         let image = if shape.is_job() {
             JOB_IMAGE
         } else {
             "registry.example/app"
         };
         let restart = RestartPolicy {
-            delay: Some(duration(self.dice.between(50, 1500))),
+            delay: Some(duration(self.rng.between(50, 1500))),
             condition: match shape.is_job() {
                 true => RestartCondition::OnFailure.into(),
                 false => RestartCondition::default().into(),
@@ -113,13 +113,13 @@ impl Client {
             task: Some(
                 TaskSpec {
                     container: Some(ContainerSpec {
-                        image: format!("{image}:{}", self.dice.below(3)),
+                        image: format!("{image}:{}", self.rng.below(3)),
                         secrets: self.some_secret(),
                         ..Default::default()
                     }),
                     restart: Some(restart),
                     networks,
-                    force_update: self.dice.below(3),
+                    force_update: self.rng.below(3),
                     placement: constraint.map(|constraint| Placement {
                         constraints: vec![constraint],
                         ..Default::default()
@@ -139,17 +139,18 @@ impl Client {
         }
     }
 
-    /// One of the client's networks, or none, and how many tasks a service there may have at once.
-    fn place(&mut self, shape: Shape) -> (Vec<NetworkAttachmentConfig>, u64) {
+    /// Picks at most one of the client's networks, and returns it with its limit of concurrent
+    /// tasks.
+    fn place(&mut self, shape: ServiceKind) -> (Vec<NetworkAttachmentConfig>, u64) {
         let live = self.networks.iter();
         let live = live.filter(|(_, owned)| !owned.maybe_removed && owned.known != 0);
         let live: Vec<String> = live.map(|(name, _)| name.clone()).collect();
         let small = |name: &&String| self.networks[*name].replicas_max.is_some();
-        let crowded = live.iter().find(small).filter(|_| self.crowds);
-        if self.dice.once_in(4) {
+        let crowded = live.iter().find(small).filter(|_| self.prefers_small_network);
+        if self.rng.once_in(4) {
             return (Vec::new(), 6);
         }
-        let Some(target) = crowded.or(self.dice.pick(&live)) else {
+        let Some(target) = crowded.or(self.rng.pick(&live)) else {
             return (Vec::new(), 6);
         };
         let replicas_max = self.networks[target].replicas_max;
@@ -157,7 +158,7 @@ impl Client {
             target: target.clone(),
             ..Default::default()
         };
-        // One on each node, of all such services: there must be an address for each.
+        // Global services need one address per node, which small networks cannot provide.
         let too_many =
             shape.is_global() && (replicas_max.is_some() || crate::plan::machines() > GLOBAL_MAX);
         let networks = if too_many { Vec::new() } else { vec![attached] };
@@ -165,14 +166,14 @@ impl Client {
     }
 
     fn update(&mut self) -> UpdateConfig {
-        let order = if self.dice.once_in(4) {
+        let order = if self.rng.once_in(4) {
             UpdateOrder::StartFirst
         } else {
             UpdateOrder::StopFirst
         };
-        // A pause would wait for people.
+        // Continue on failure, because a paused update would need an operator.
         UpdateConfig {
-            parallelism: self.dice.between(0, 2),
+            parallelism: self.rng.between(0, 2),
             order: order.into(),
             monitor: Some(duration(500)),
             failure_action: FailureAction::Continue.into(),
@@ -180,13 +181,13 @@ impl Client {
         }
     }
 
-    /// One of the client's secrets, now and then.
+    /// Picks one of the client's secrets half of the time.
     fn some_secret(&mut self) -> Vec<FileReference> {
         let live = self.secrets.iter();
         let live = live.filter(|(_, owned)| owned.is_live() && owned.known != 0);
         let live: Vec<String> = live.map(|(name, _)| name.clone()).collect();
-        let wants = self.dice.once_in(2);
-        let chosen = self.dice.pick(&live).filter(|_| wants).cloned();
+        let wants = self.rng.once_in(2);
+        let chosen = self.rng.pick(&live).filter(|_| wants).cloned();
         let reference = |name| FileReference {
             name,
             ..Default::default()

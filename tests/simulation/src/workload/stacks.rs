@@ -1,6 +1,8 @@
-//! Stacks: a network, a config, a job and a service that waits for it, all of one write or none.
+//! Client operations on stacks. Each stack has a network, two configs, a job and a service that
+//! depends on the job, and must be deployed atomically.
 //!
-//! All objects of a stack but its network carry the mark of the deployment (`check.rs` compares them after each entry).
+//! All objects except the network carry the deployment's mark, which `check.rs` compares after each
+//! log entry.
 
 use swarm_proto::v1::stack_part::Part;
 use swarm_proto::v1::{
@@ -9,21 +11,21 @@ use swarm_proto::v1::{
 };
 use tonic::Code;
 
-use super::spec::Shape;
+use super::spec::ServiceKind;
 use super::{Client, Outcome, Owned, count, mark_of, marked};
 use crate::check;
 
-/// Stacks of one client at most.
+/// Limit of stacks per client.
 const STACKS_MAX: usize = 2;
-/// Bytes of each of two configs that make a deployment larger than a transaction.
+/// Size in bytes of each of two configs that together exceed one transaction.
 const LARGE: usize = 900_000;
 
 impl Client {
-    /// A new stack, or another version of one.
+    /// Deploys a new stack, or a new version of an existing one.
     pub(super) async fn deploy_stack(&mut self) {
         let there = self.stacks.values().filter(|owned| owned.is_live()).count();
         let known = self.pick_live(|client| &client.stacks);
-        let name = match known.filter(|_| there >= STACKS_MAX || self.dice.once_in(2)) {
+        let name = match known.filter(|_| there >= STACKS_MAX || self.rng.once_in(2)) {
             Some(name) => name,
             None if there >= STACKS_MAX => return,
             None => {
@@ -44,7 +46,7 @@ impl Client {
             }
             Outcome::Refused(_) if is_new => drop(self.stacks.remove(&name)),
             Outcome::Refused(_) => self.of_stack(&name).refused(mark),
-            Outcome::Unknown => self.of_stack(&name).unsure = true,
+            Outcome::Unknown => self.of_stack(&name).indeterminate = true,
         }
     }
 
@@ -68,7 +70,7 @@ impl Client {
     fn parts(&mut self, stack: &str, mark: u64) -> Vec<Part> {
         let network = format!("{stack}_net");
         let [first, second] = ["one", "two"].map(|config| format!("{stack}_{config}"));
-        let size = if self.dice.once_in(30) { LARGE } else { 0 };
+        let size = if self.rng.once_in(30) { LARGE } else { 0 };
         let config = |name: &String| {
             let mut data = format!("{name} {mark}").into_bytes();
             data.resize(data.len().max(size), b'.');
@@ -97,8 +99,8 @@ impl Client {
         ];
         let job = format!("{stack}_init");
         for (name, shape) in [
-            (job.clone(), Shape::ReplicatedJob),
-            (format!("{stack}_web"), Shape::Replicated),
+            (job.clone(), ServiceKind::ReplicatedJob),
+            (format!("{stack}_web"), ServiceKind::Replicated),
         ] {
             let mut spec: ServiceSpec = self.spec(&name, mark, shape);
             let task = spec.task.get_or_insert_default();
@@ -111,7 +113,7 @@ impl Client {
                 ..FileReference::default()
             });
             task.container.get_or_insert_default().configs = configs.into();
-            if shape == Shape::Replicated {
+            if shape == ServiceKind::Replicated {
                 spec.depends_on = vec![Dependency {
                     service: job.clone(),
                     condition: DependencyCondition::Completed.into(),
@@ -122,7 +124,7 @@ impl Client {
         parts
     }
 
-    /// Takes the last deployment back.
+    /// Undoes the last deployment of a stack.
     pub(super) async fn undo_stack(&mut self) {
         let Some(name) = self.pick_live(|client| &client.stacks) else {
             return;
@@ -138,12 +140,12 @@ impl Client {
         match (outcome, owned.before.take()) {
             (Outcome::Done(_), Some(before)) => owned.acknowledged(before),
             (Outcome::Refused(_), before) => owned.before = before,
-            // Gone, or as an earlier deployment left it.
-            _ => owned.unsure = true,
+            // The stack is now either removed or in the state of an earlier deployment.
+            _ => owned.indeterminate = true,
         }
     }
 
-    /// A file without anything in it.
+    /// Removes a stack by deploying an empty one with pruning.
     pub(super) async fn remove_stack(&mut self) {
         let Some(name) = self.pick_live(|client| &client.stacks) else {
             return;
@@ -157,11 +159,11 @@ impl Client {
         match self.send(vec![Part::Head(nothing)]).await {
             Outcome::Done(()) => self.of_stack(&name).removed = true,
             Outcome::Refused(_) => self.of_stack(&name).maybe_removed = false,
-            Outcome::Unknown => self.of_stack(&name).unsure = true,
+            Outcome::Unknown => self.of_stack(&name).indeterminate = true,
         }
     }
 
-    /// False if there was no answer.
+    /// Reads and checks a stack. Returns false if the request did not complete.
     pub(super) async fn read_stack(&mut self, name: &str) -> bool {
         let request = GetServiceRequest {
             r#ref: format!("{name}_web"),
@@ -175,8 +177,8 @@ impl Client {
             _ => return false,
         };
         count(|counts| counts.reads += 1);
-        if let Err(reason) = self.of_stack(name).saw(mark) {
-            check::complain(format!("stack {name}: {reason}"));
+        if let Err(reason) = self.of_stack(name).observe(mark) {
+            check::report_violation(format!("stack {name}: {reason}"));
         }
         true
     }

@@ -1,6 +1,6 @@
-//! The `NodeLocal` service: one node about itself, on the local socket.
+//! The `NodeLocal` gRPC service, which operates on this node only, over the local socket.
 //!
-//! Translates between the wire and [`Node`]; decides nothing.
+//! Converts between protobuf messages and [`Node`] calls, and has no logic of its own.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::node::{Node, runtime_status};
 
-/// Pieces of an exec's output that may wait for a slow client, each of at most 256 KiB.
+/// Exec output chunks (up to 256 KiB each) that are buffered for a slow client.
 const EXEC_QUEUE: usize = 4;
 
-/// Most lines of a log in one message, each of at most 16 KiB.
+/// Limit of log lines (up to 16 KiB each) per response message.
 const LOG_LINES: usize = 128;
 
-/// Answers for one node.
+/// Implements `NodeLocal` for one node.
 pub struct LocalService {
     node: Arc<Node>,
 }
 
 impl LocalService {
-    /// For this node.
+    /// Creates the service for `node`.
     #[must_use]
     pub fn new(node: Arc<Node>) -> Self {
         Self { node }
@@ -49,7 +49,7 @@ impl NodeLocal for LocalService {
     async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
         let node = Arc::clone(&self.node);
         let request = request.into_inner();
-        // A client that goes away must not leave half a cluster.
+        // A client disconnect must not leave the cluster half-initialized.
         finish(async move { node.init(request).await }).await
     }
 
@@ -119,7 +119,7 @@ impl NodeLocal for LocalService {
     ) -> Result<Response<ListLocalNetworksResponse>, Status> {
         let rights = &person_of(&request).rights;
         let mut networks = self.node.local_networks().await;
-        // The gateway bridge has no `network`, and is everybody's.
+        // The gateway bridge has no `network`, so every user sees it.
         networks.retain(|local| {
             local
                 .network
@@ -153,20 +153,20 @@ impl NodeLocal for LocalService {
             requests.message().await?.and_then(|first| first.message)
         else {
             return Err(Status::invalid_argument(
-                "the first message of an exec says what to start",
+                "the first message of an exec stream must be a start message",
             ));
         };
         let task = start.task.clone();
         let session = self.node.exec(&task, exec_config(start)?).await?;
         let (sender, responses) = mpsc::channel(EXEC_QUEUE);
-        // Input and output do not wait for each other: either may be held up for ever.
+        // Forward input and output concurrently: either may block indefinitely.
         tokio::spawn(async move {
             tokio::select! {
                 () = pass_input(requests, session.input) => {}
                 () = pass_output(session.output, &sender) => {}
                 () = sender.closed() => {}
             }
-            // What is left of the session is dropped, which ends the process.
+            // Dropping the rest of the session terminates the process.
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
     }
@@ -185,7 +185,7 @@ impl NodeLocal for LocalService {
             until_nanos: request.until.as_ref().map(nanos),
         };
         let lines = self.node.logs(&request.task, options).await?;
-        // A message for each line would cost more than the line.
+        // Batch the lines: the overhead of one message per line would exceed the payload.
         let messages = lines.ready_chunks(LOG_LINES).flat_map(|ready| {
             let (mut lines, mut failed) = (Vec::with_capacity(ready.len()), None);
             for line in ready {
@@ -200,7 +200,8 @@ impl NodeLocal for LocalService {
     }
 }
 
-/// Passes on what the client sends. Returns when the client is lost; never if it has said its last.
+/// Forwards client input to the process. Returns only if the request stream fails; after a clean
+/// EOF it waits forever, so that output keeps flowing.
 async fn pass_input(mut requests: Streaming<ExecRequest>, input: mpsc::Sender<ExecInput>) {
     loop {
         let next = match requests.message().await {
@@ -216,7 +217,7 @@ async fn pass_input(mut requests: Streaming<ExecRequest>, input: mpsc::Sender<Ex
             Ok(None) => break,
             Err(_) => return,
         };
-        // The process takes no more input, or has ended: its output says so.
+        // The process closed its stdin or exited; the output stream reports the exit.
         if input.send(next).await.is_err() {
             break;
         }
@@ -225,7 +226,7 @@ async fn pass_input(mut requests: Streaming<ExecRequest>, input: mpsc::Sender<Ex
     std::future::pending().await
 }
 
-/// Passes on what the process says, until it has ended or nobody listens.
+/// Forwards process output to the client until the process exits or the client disconnects.
 async fn pass_output(
     mut output: mpsc::Receiver<ExecOutput>,
     client: &mpsc::Sender<Result<ExecResponse, Status>>,
@@ -244,13 +245,13 @@ async fn pass_output(
     }
 }
 
-/// Runs to the end whatever becomes of the caller.
+/// Runs `work` in its own task, so that it completes even if the client disconnects.
 pub(crate) async fn finish<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
     tokio::spawn(work)
         .await
-        .map_err(|error| Status::internal(format!("ended abnormally: {error}")))?
+        .map_err(|error| Status::internal(format!("the request handler failed: {error}")))?
         .map(Response::new)
 }
 
@@ -272,7 +273,7 @@ fn exec_config(start: ExecStart) -> Result<ExecConfig, Status> {
     })
 }
 
-/// What a terminal can be; 0 means "unknown" and becomes 24 × 80.
+/// Clamps a terminal size to 16 bits. 0 means unknown and defaults to 24 × 80.
 fn terminal_size(rows: u32, columns: u32) -> (u16, u16) {
     let clamp = |value: u32, unknown: u16| match u16::try_from(value) {
         Ok(0) => unknown,
@@ -282,7 +283,7 @@ fn terminal_size(rows: u32, columns: u32) -> (u16, u16) {
     (clamp(rows, 24), clamp(columns, 80))
 }
 
-/// Nanoseconds since 1970.
+/// Converts a timestamp to nanoseconds since the Unix epoch.
 fn nanos(time: &prost_types::Timestamp) -> i128 {
     i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
 }
@@ -304,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_has_a_size_that_fits() {
+    fn terminal_size_is_defaulted_and_clamped() {
         assert_eq!(terminal_size(0, 0), (24, 80));
         assert_eq!(terminal_size(50, 1 << 20), (50, u16::MAX));
     }

@@ -1,4 +1,5 @@
-//! What managers do without a quorum: they say what they have, find a later epoch, and take what nodes hand over.
+//! Manager functions that work without a quorum: reporting replica status, detecting a later epoch,
+//! and storing the inventories that nodes upload. Implements the `Survivor` gRPC service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,12 +23,12 @@ use swarm_store::{Consensus as _, State};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use crate::timing::{EPOCH_LOOK, QUORUM_MAX, REPLICA_MAX};
+use crate::timing::{EPOCH_POLL_INTERVAL, QUORUM_TIMEOUT, PROBE_TIMEOUT};
 
-/// Bytes that one node hands over: a thousand tasks, with tables and secrets.
+/// Size limit of one node's inventory in bytes; enough for 1000 tasks with networks and secrets.
 const HOLDINGS_MAX: usize = 64 << 20;
 
-/// How many objects there are of the kinds that people care for; of tasks, those that are meant to run.
+/// Counts services, networks, secrets, configs and live tasks, for display to the operator.
 pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
     use ObjectKind::{Config, Network, Secret, Service, Task};
     let whole =
@@ -40,7 +41,7 @@ pub(crate) fn counts(state: &State) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The epoch and the members of the Raft group, by the newest entry of this manager's log.
+/// Returns the epoch and the Raft members, according to this manager's latest log entry.
 pub(crate) fn known(raft: &RaftNode) -> Known {
     let managers = raft.members().into_iter().map(|member| ManagerPeer {
         node_id: member.node_id.to_string(),
@@ -52,9 +53,9 @@ pub(crate) fn known(raft: &RaftNode) -> Known {
     }
 }
 
-/// What this manager has.
+/// Returns this manager's replica status.
 pub(crate) async fn replica(raft: &RaftNode) -> Replica {
-    let has_quorum = matches!(timeout(QUORUM_MAX, raft.read()).await, Ok(Ok(_)));
+    let has_quorum = matches!(timeout(QUORUM_TIMEOUT, raft.read()).await, Ok(Ok(_)));
     let (state, (term, index)) = (raft.store().state(), raft.last_entry());
     Replica {
         epoch: state.epoch(),
@@ -67,8 +68,8 @@ pub(crate) async fn replica(raft: &RaftNode) -> Replica {
     }
 }
 
-/// What the manager at `addr` has, or why it does not say.
-pub(crate) async fn ask(identity: &Arc<Identity>, addr: String) -> Replica {
+/// Queries the replica status of the manager at `addr`. A failure is returned in the `error` field.
+pub(crate) async fn query_replica(identity: &Arc<Identity>, addr: String) -> Replica {
     match trust::query(identity, &addr).await {
         Ok(server) => server.replica,
         Err(error) => Replica {
@@ -79,26 +80,26 @@ pub(crate) async fn ask(identity: &Arc<Identity>, addr: String) -> Replica {
     }
 }
 
-/// Why the first of these should not go on alone.
+/// Returns the reason, if any, why recovery should not run on the first of `replicas`.
 pub(crate) fn objection(replicas: &[Replica]) -> Option<String> {
-    let place = |replica: &Replica| (replica.epoch, replica.term, replica.index);
-    if let Some(well) = replicas.iter().find(|replica| replica.has_quorum) {
+    let position = |replica: &Replica| (replica.epoch, replica.term, replica.index);
+    if let Some(healthy) = replicas.iter().find(|replica| replica.has_quorum) {
         return Some(format!(
             "manager {} has a quorum: there is nothing to recover",
-            well.hostname
+            healthy.hostname
         ));
     }
-    let newest = replicas.iter().max_by_key(|replica| place(replica))?;
-    (place(newest) > place(replicas.first()?)).then(|| {
+    let newest = replicas.iter().max_by_key(|replica| position(replica))?;
+    (position(newest) > position(replicas.first()?)).then(|| {
         format!(
-            "manager {} has more than this one: recover there",
+            "manager {} has a newer log than this one: run `swarm recover` there",
             newest.hostname
         )
     })
 }
 
-/// Asks unreachable managers, and the join addresses, whether the cluster has gone on in a later epoch. Expels this
-/// manager if [`trust::verify`] accepts that epoch: the node is a worker then, or was removed.
+/// Polls unreachable managers and the join addresses for a later epoch. If [`trust::verify`]
+/// accepts that epoch, expels this manager; in the new epoch the node is a worker or was removed.
 pub(crate) async fn follow_epoch(
     raft: Arc<RaftNode>,
     identity: Arc<Identity>,
@@ -107,7 +108,7 @@ pub(crate) async fn follow_epoch(
 ) {
     let mut reported = BTreeSet::new();
     loop {
-        // A member that has just joined has no state yet, but an ID of its epoch.
+        // A member that has just joined has no state yet, but its Raft ID identifies its epoch.
         let own_epoch = || raft.store().state().epoch().max(raft.raft_id());
         // Only a leader knows which members are unreachable.
         let has_leader = raft.has_leader();
@@ -115,18 +116,18 @@ pub(crate) async fn follow_epoch(
             .members()
             .into_iter()
             .filter(|member| member.raft_id != raft.raft_id());
-        let mut missed: BTreeSet<String> = others
+        let mut unreachable: BTreeSet<String> = others
             .filter(|member| !has_leader || !member.reachable)
             .map(|member| member.addr)
             .collect();
-        if identity.trust().approved() > own_epoch() || !missed.is_empty() {
-            missed.extend(remotes.iter().cloned());
+        if identity.trust().approved() > own_epoch() || !unreachable.is_empty() {
+            unreachable.extend(remotes.iter().cloned());
         }
-        let mut answers: FuturesUnordered<_> = missed
+        let mut responses: FuturesUnordered<_> = unreachable
             .into_iter()
-            .map(|addr| ask(&identity, addr))
+            .map(|addr| query_replica(&identity, addr))
             .collect();
-        while let Some(other) = answers.next().await {
+        while let Some(other) = responses.next().await {
             // Without a list of managers, any server would pass.
             if other.epoch <= own_epoch() || identity.trust().known().managers.is_empty() {
                 continue;
@@ -134,7 +135,7 @@ pub(crate) async fn follow_epoch(
             match enter_epoch(&identity, &keys, &other.addr).await {
                 Ok(()) => {
                     let reason = format!(
-                        "the cluster was recovered without this manager, and goes on at {}",
+                        "the cluster was recovered without this manager, and continues at {}",
                         other.addr
                     );
                     tracing::warn!("{reason}");
@@ -146,11 +147,12 @@ pub(crate) async fn follow_epoch(
                 Err(error) => tracing::debug!(error = chain(&error), "not following a later epoch"),
             }
         }
-        tokio::time::sleep(EPOCH_LOOK).await;
+        tokio::time::sleep(EPOCH_POLL_INTERVAL).await;
     }
 }
 
-/// Verifies the manager at `addr` and gets a certificate of its epoch, unless this node was removed there.
+/// Verifies the manager at `addr` and obtains a certificate for its epoch. Also succeeds if that
+/// epoch has removed this node.
 async fn enter_epoch(
     identity: &Arc<Identity>,
     keys: &KeyStore,
@@ -167,26 +169,26 @@ fn is_removed(error: &RenewError) -> bool {
     matches!(error, RenewError::Refused(JoinError::Call { status, .. }) if swarm_identity::is_removed(status))
 }
 
-/// One of these addresses at which a manager answers.
+/// Returns the first of `addrs` at which a manager responds.
 pub(crate) async fn any_manager(net: &Arc<dyn Net>, addrs: Vec<String>) -> Option<String> {
-    let asked = addrs.into_iter().map(|addr| async {
-        (timeout(REPLICA_MAX, is_manager(net, &addr)).await == Ok(true)).then_some(addr)
+    let probes = addrs.into_iter().map(|addr| async {
+        (timeout(PROBE_TIMEOUT, is_manager(net, &addr)).await == Ok(true)).then_some(addr)
     });
-    futures::future::join_all(asked)
+    futures::future::join_all(probes)
         .await
         .into_iter()
         .flatten()
         .next()
 }
 
-/// What nodes have handed over: a sealed file for each.
-pub(crate) struct HandedOver {
+/// The inventories uploaded during `recover --from-agents`: one encrypted file per node.
+pub(crate) struct InventoryStore {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     sealer: Sealer,
 }
 
-impl HandedOver {
+impl InventoryStore {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf, key: &DataKey) -> Self {
         Self {
             disk,
@@ -208,12 +210,12 @@ impl HandedOver {
         swarm_disk::replace(&*self.disk, &path, &path.with_extension("new"), &[&sealed]).await
     }
 
-    /// Those of the nodes of this state.
+    /// Loads the inventories of all nodes in `state` that have uploaded one.
     pub(crate) fn all(&self, state: &State) -> anyhow::Result<Vec<Holdings>> {
-        let come = state
+        let uploaded = state
             .nodes()
             .filter(|node| self.disk.exists(&self.path(&node.id)));
-        come.map(|node| {
+        uploaded.map(|node| {
             let plain = self
                 .sealer
                 .open(node.id.as_bytes(), &self.disk.read(&self.path(&node.id))?)?;
@@ -226,21 +228,21 @@ impl HandedOver {
         if self.disk.exists(&self.dir)
             && let Err(error) = self.disk.remove_dir(&self.dir)
         {
-            tracing::warn!(%error, "what the nodes have handed over stays on this disk, sealed");
+            tracing::warn!(%error, "cannot delete the node inventories; they remain on disk, encrypted");
         }
     }
 }
 
-/// The service `Survivor` of one manager.
+/// Implements the `Survivor` gRPC service for one manager.
 pub(crate) struct Service {
     raft: Weak<RaftNode>,
-    handed_over: HandedOver,
+    inventories: InventoryStore,
 }
 
-pub(crate) fn service(raft: &Arc<RaftNode>, handed_over: HandedOver) -> SurvivorServer<Service> {
+pub(crate) fn service(raft: &Arc<RaftNode>, inventories: InventoryStore) -> SurvivorServer<Service> {
     SurvivorServer::new(Service {
         raft: Arc::downgrade(raft),
-        handed_over,
+        inventories,
     })
     .max_decoding_message_size(HOLDINGS_MAX)
 }
@@ -274,7 +276,7 @@ impl Survivor for Service {
     async fn hand_over(&self, request: Request<Holdings>) -> Result<Response<Nothing>, Status> {
         if !self.raft()?.store().state().is_gathering() {
             return Err(Status::failed_precondition(
-                "this swarm adopts no nodes now",
+                "this swarm is not being recovered from its agents",
             ));
         }
         let (caller, holdings) = (Caller::of(&request), request.into_inner());
@@ -285,10 +287,10 @@ impl Survivor for Service {
             || holdings.revision >> 53 != 0
         {
             return Err(Status::invalid_argument(
-                "a node hands over what a manager has assigned to itself, and nothing else",
+                "invalid inventory: a node may upload only its own assignments",
             ));
         }
-        self.handed_over.put(node, &holdings).await?;
+        self.inventories.put(node, &holdings).await?;
         Ok(Response::new(Nothing {}))
     }
 }
@@ -298,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_log_goes_on_and_only_without_a_quorum() {
+    fn recovery_requires_the_newest_log_and_no_quorum() {
         let has = |hostname: &str, term, index| Replica {
             hostname: hostname.to_owned(),
             term,
@@ -313,14 +315,14 @@ mod tests {
         assert!(
             objection(&[has("a", 2, 9), has("b", 3, 6)])
                 .unwrap()
-                .contains("b has more")
+                .contains("b has a newer log")
         );
-        let well = Replica {
+        let healthy = Replica {
             has_quorum: true,
             ..has("b", 1, 1)
         };
         assert!(
-            objection(&[has("a", 2, 9), well])
+            objection(&[has("a", 2, 9), healthy])
                 .unwrap()
                 .contains("has a quorum")
         );

@@ -1,5 +1,5 @@
-//! What the local socket serves: always the node's own services, and the
-//! managers' while this node is one. Otherwise a sentence that says what to do.
+//! Routes gRPC requests on the local socket to the node's own services or to the manager's. Without
+//! a running manager, requests for its services fail with a message that explains why.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -14,57 +14,58 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
 
-/// Why the managers' services are not served now.
+/// Error for manager requests on a node that is not in a swarm.
 pub const NOT_IN_A_SWARM: &str = "This node is not a swarm manager. Use \"swarm init\" or \"swarm join\" to connect this node to swarm and try again.";
-/// On a worker.
+/// Error for manager requests on a worker.
 pub const WORKER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
-/// On a manager that waits for the unlock key.
+/// Error for manager requests on a manager that is waiting for its unlock key.
 pub const LOCKED: &str = "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"swarm unlock\" to unlock it.";
-/// On a manager that is not there yet.
+/// Error for manager requests on a manager that is still starting.
 pub const PREPARING: &str = "This node is not a swarm manager. Manager is being prepared or has trouble connecting to the cluster.";
 
-/// The managers' services, or why there are none. Shared with the node that starts and stops them.
+/// Holds the manager's gRPC services, or the reason why they are unavailable. The node updates it
+/// as the manager starts and stops.
 #[derive(Clone, Default)]
 pub struct ManagerSlot {
     routes: Arc<ArcSwapOption<Routes>>,
-    refusal: Arc<ArcSwap<&'static str>>,
+    reason: Arc<ArcSwap<&'static str>>,
 }
 
 impl ManagerSlot {
-    /// Nothing is served; callers get `refusal`.
-    pub fn close(&self, refusal: &'static str) {
-        self.refusal.store(Arc::new(refusal));
+    /// Withdraws the services. Requests then fail with `reason`.
+    pub fn close(&self, reason: &'static str) {
+        self.reason.store(Arc::new(reason));
         self.routes.store(None);
     }
 
-    /// From now on these are served.
+    /// Starts serving `routes`.
     pub fn open(&self, routes: Routes) {
         self.routes.store(Some(Arc::new(routes)));
     }
 
-    /// Why nothing is served, if that is so.
+    /// Returns why the services are unavailable. Meaningful only while the slot is closed.
     #[must_use]
-    pub fn refusal(&self) -> &'static str {
-        **self.refusal.load()
+    pub fn unavailable_reason(&self) -> &'static str {
+        **self.reason.load()
     }
 
-    /// Whether something is served.
+    /// Returns whether the manager's services are available.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.routes.load().is_some()
     }
 }
 
-/// Sends each request to the node's own services or to the managers'.
+/// Routes each request to the node's own services or to the manager's.
 #[derive(Clone)]
-pub struct Switch {
+pub struct LocalRouter {
     own: Routes,
     own_prefixes: &'static [&'static str],
     manager: ManagerSlot,
 }
 
-impl Switch {
-    /// With further services of the node's own.
+impl LocalRouter {
+    /// Adds services to the node's own.
     #[must_use]
     pub fn with(self, add: impl FnOnce(Routes) -> Routes) -> Self {
         Self {
@@ -73,7 +74,8 @@ impl Switch {
         }
     }
 
-    /// `own_prefixes` are the paths ("/swarm.v1.NodeLocal/") that `own` serves.
+    /// Creates a router that sends paths with one of `own_prefixes` ("/swarm.v1.NodeLocal/") to
+    /// `own`.
     #[must_use]
     pub fn new(own: Routes, own_prefixes: &'static [&'static str], manager: ManagerSlot) -> Self {
         Self {
@@ -84,7 +86,7 @@ impl Switch {
     }
 }
 
-impl Service<Request<Body>> for Switch {
+impl Service<Request<Body>> for LocalRouter {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
@@ -100,8 +102,8 @@ impl Service<Request<Body>> for Switch {
         } else if let Some(routes) = self.manager.routes.load_full() {
             (*routes).clone()
         } else {
-            let refusal = self.manager.refusal();
-            return Box::pin(async move { Ok(Status::unavailable(refusal).into_http()) });
+            let reason = self.manager.unavailable_reason();
+            return Box::pin(async move { Ok(Status::unavailable(reason).into_http()) });
         };
         // Routes are always ready.
         Box::pin(async move { Service::call(&mut routes, request).await })

@@ -1,4 +1,5 @@
-//! Where people's questions about the cluster are asked: this node, its manager, and the others as that reaches them.
+//! Gives diagnostic queries (`swarm why`, `swarm status`, the dashboard) access to the local
+//! manager's state and to the API of other nodes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,21 +13,21 @@ use tokio::net::TcpStream;
 use tonic::Status;
 
 use crate::node::Node;
-use crate::switch::ManagerSlot;
+use crate::router::ManagerSlot;
 
-/// For a connection to another manager.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+/// Timeout for a TCP connection to another manager.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// See [`Place`].
+/// The daemon's implementation of [`Place`].
 #[derive(Clone)]
-pub struct Here {
+pub struct NodeQueryContext {
     node: Weak<Node>,
     slot: ManagerSlot,
     nodes: Arc<dyn Nodes>,
 }
 
-impl Here {
-    /// This node, and the others by `nodes`.
+impl NodeQueryContext {
+    /// Creates a context for `node` that connects to other nodes through `nodes`.
     #[must_use]
     pub fn new(node: &Arc<Node>, slot: ManagerSlot, nodes: Arc<dyn Nodes>) -> Self {
         Self {
@@ -38,11 +39,11 @@ impl Here {
 }
 
 #[tonic::async_trait]
-impl Place for Here {
+impl Place for NodeQueryContext {
     async fn ground(&self) -> Result<Ground, Status> {
-        let refused = || Status::unavailable(self.slot.refusal());
+        let refused = || Status::unavailable(self.slot.unavailable_reason());
         let node = self.node.upgrade().ok_or_else(refused)?;
-        let ground = node.ask_manager(|manager| Ground {
+        let ground = node.query_manager(|manager| Ground {
             consensus: manager.raft().clone(),
             journal: manager.journal().cloned(),
         });
@@ -52,18 +53,18 @@ impl Place for Here {
     async fn info(&self, node_id: &str) -> Result<InfoResponse, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|refusal| refusal.message)?;
-        let told = node.info(InfoRequest {}).await;
-        told.map(tonic::Response::into_inner)
+            .map_err(|error| error.message)?;
+        let response = node.info(InfoRequest {}).await;
+        response.map(tonic::Response::into_inner)
             .map_err(|status| status.message().to_owned())
     }
 
     async fn check(&self, node_id: &str, trials: Vec<Trial>) -> Result<CheckNodeResponse, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|refusal| refusal.message)?;
+            .map_err(|error| error.message)?;
         match node.check_node(CheckNodeRequest { trials }).await {
-            Ok(told) => Ok(told.into_inner()),
+            Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(status.message().to_owned()),
         }
     }
@@ -76,7 +77,7 @@ impl Place for Here {
     ) -> Result<Vec<String>, String> {
         let mut node = local(&*self.nodes, node_id)
             .await
-            .map_err(|refusal| refusal.message)?;
+            .map_err(|error| error.message)?;
         let request = LogsRequest {
             task: task_id.to_owned(),
             tail: Some(count),
@@ -86,17 +87,17 @@ impl Place for Here {
         let mut pieces = node.logs(request).await.map_err(text)?.into_inner();
         let mut lines = Vec::new();
         while let Some(piece) = pieces.message().await.map_err(text)? {
-            let told = piece
+            let decoded = piece
                 .lines
                 .iter()
                 .map(|line| String::from_utf8_lossy(&line.data).into_owned());
-            lines.extend(told);
+            lines.extend(decoded);
         }
         Ok(lines)
     }
 
     async fn answers(&self, addr: &str) -> bool {
-        let connected = tokio::time::timeout(ANSWERS_WITHIN, TcpStream::connect(addr)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
         matches!(connected, Ok(Ok(_)))
     }
 }

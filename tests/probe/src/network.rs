@@ -1,12 +1,12 @@
-//! Names and interfaces of the network.
+//! Probes DNS resolution and network interfaces.
 
 use std::net::ToSocketAddrs as _;
 use std::time::Instant;
 
-use crate::facts::{Facts, apart};
+use crate::facts::{Facts, in_child};
 
-/// What names resolve to, and whether the answer takes longer than a person notices.
-pub fn look(facts: &mut Facts) {
+/// Records what several names resolve to, and whether a lookup takes more than 900 ms.
+pub fn dns(facts: &mut Facts) {
     let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let names = [
         ("localhost", "localhost"),
@@ -16,7 +16,7 @@ pub fn look(facts: &mut Facts) {
         ("a name without a dot", "nobody-has-this"),
     ];
     for (what, name) in names {
-        let said = apart(|| {
+        let result = in_child(|| {
             let start = Instant::now();
             let answer = (name, 0).to_socket_addrs();
             let speed = if start.elapsed().as_millis() > 900 {
@@ -35,11 +35,11 @@ pub fn look(facts: &mut Facts) {
                 Err(_) => format!("not found{speed}"),
             }
         });
-        facts.add(format!("resolves/{what}"), said);
+        facts.add(format!("resolves/{what}"), result);
     }
 }
 
-/// Interfaces: name, MTU, state. Routes, and what of IPv6 is there.
+/// Records each interface's name, MTU and state, and selected network sysctls.
 pub fn interfaces(facts: &mut Facts) {
     let read = |path: String| {
         std::fs::read_to_string(path)

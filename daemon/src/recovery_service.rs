@@ -1,4 +1,5 @@
-//! The `Recovery` service. Translates between the wire and [`Node`]; what it begins goes on if its client goes.
+//! The `Recovery` gRPC service. Converts between protobuf messages and [`Node`] calls. Operations
+//! run to completion even if the client disconnects.
 
 use std::sync::Arc;
 
@@ -15,13 +16,13 @@ use swarm_store::{Consensus as _, State};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::local::finish;
+use crate::local_service::finish;
 use crate::node::{Node, failed};
-use crate::survivor::{counts, objection};
+use crate::quorum_recovery::{counts, objection};
 
-/// Bytes of a backup in one message,
+/// Size of one backup chunk, in bytes.
 const CHUNK: usize = 256 << 10;
-/// and in all: as of a snapshot that managers send each other.
+/// Size limit of a backup in bytes, the same as for Raft snapshots.
 const BACKUP_MAX: usize = 2 << 30;
 
 pub(crate) struct Service(Arc<Node>);
@@ -31,7 +32,7 @@ pub(crate) fn service(node: &Arc<Node>) -> RecoveryServer<Service> {
 }
 
 impl Service {
-    /// The node and the message, for work that goes on if its client goes.
+    /// Returns the node and the request message as owned values, for use in a spawned task.
     fn owned<T>(&self, request: Request<T>) -> (Arc<Node>, T) {
         (Arc::clone(&self.0), request.into_inner())
     }
@@ -55,7 +56,7 @@ impl Recovery for Service {
             Ok(state) => (state, String::new()),
             Err(error) => (
                 raft.store().state(),
-                format!("this is what one manager has, and others may have more: {error}"),
+                format!("this backup has one manager's local state, and other managers may have newer changes: {error}"),
             ),
         };
         if state.is_gathering() {
@@ -89,7 +90,7 @@ impl Recovery for Service {
         while let Some(next) = messages.message().await? {
             file.extend_from_slice(&next.data);
             if file.len() > BACKUP_MAX {
-                return Err(invalid("no backup has more than 2 GiB"));
+                return Err(invalid("the backup exceeds the limit of 2 GiB"));
             }
         }
         let opened = spawn_blocking(move || {

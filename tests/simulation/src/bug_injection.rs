@@ -1,27 +1,27 @@
-//! The museum: known bugs put back, one at a time, to see that the simulation catches them.
+//! `sim museum`: injects known bugs one at a time, to check that the simulation catches them.
 
 #[cfg(feature = "museum")]
-pub use with::{put_back, run};
+pub use enabled::{inject, run};
 #[cfg(not(feature = "museum"))]
-pub use without::{put_back, run};
+pub use disabled::{inject, run};
 
 #[cfg(feature = "museum")]
-mod with {
+mod enabled {
     use std::io::Write as _;
     use std::process::ExitCode;
     use std::sync::Mutex;
     use std::time::Instant;
 
     use swarm_proto::museum::ALL;
-    pub use swarm_proto::museum::put_back_named as put_back;
+    pub use swarm_proto::museum::put_back_named as inject;
 
     use crate::{Args, runner};
 
-    /// Each bug, seed after seed until it is caught.
+    /// Injects each bug and runs seeds until one catches it.
     pub fn run(args: &Args) -> ExitCode {
         let mut args = args.clone();
         let only = args.only.clone().or_else(|| args.bug.clone());
-        let sound = Mutex::default();
+        let baseline = Mutex::default();
         let chosen = |name: &str| only.as_deref().is_none_or(|only| only == name);
         let exhibits: Vec<_> = ALL.iter().filter(|exhibit| chosen(exhibit.name)).collect();
         let mut caught = 0;
@@ -29,11 +29,11 @@ mod with {
             let began = Instant::now();
             args.bug = Some(exhibit.name.to_owned());
             let seeds = args.seeds.unwrap_or(1000);
-            match runner::until_caught(&args, args.first, seeds, &sound) {
+            match runner::until_caught(&args, args.first, seeds, &baseline) {
                 Some((seed, reason)) => {
                     caught += 1;
                     println!(
-                        "{}: caught by seed {seed} after {:.0} s: {}\n  again: {}",
+                        "{}: caught by seed {seed} after {:.0} s: {}\n  replay: {}",
                         exhibit.name,
                         began.elapsed().as_secs_f64(),
                         reason.lines().next().unwrap_or_default(),
@@ -41,7 +41,7 @@ mod with {
                     );
                 }
                 None => println!(
-                    "{}: NOT caught in {} seeds, {:.0} s ({}; to be caught by: {})",
+                    "{}: NOT caught in {} seeds, {:.0} s ({}; expected check: {})",
                     exhibit.name,
                     seeds,
                     began.elapsed().as_secs_f64(),
@@ -52,7 +52,7 @@ mod with {
             let _ = std::io::stdout().flush();
         }
         println!("caught {caught} of {}", exhibits.len());
-        // Nine in ten.
+        // Pass if at least 90 % of the bugs are caught.
         if caught * 10 >= exhibits.len() * 9 {
             ExitCode::SUCCESS
         } else {
@@ -62,19 +62,19 @@ mod with {
 }
 
 #[cfg(not(feature = "museum"))]
-mod without {
+mod disabled {
     use std::process::ExitCode;
 
     use crate::Args;
 
-    /// There are none in this build.
-    pub fn put_back(_: &str) -> Result<(), String> {
-        Err("this build has no museum: build with --features museum".to_owned())
+    /// Always fails, because this build has no bug injection.
+    pub fn inject(_: &str) -> Result<(), String> {
+        Err("this build has no bug injection: build with --features museum".to_owned())
     }
 
-    /// There are none in this build.
+    /// Always fails, because this build has no bug injection.
     pub fn run(_: &Args) -> ExitCode {
-        eprintln!("sim: this build has no museum: build with --features museum");
+        eprintln!("sim: this build has no bug injection: build with --features museum");
         ExitCode::FAILURE
     }
 }

@@ -1,8 +1,8 @@
-//! Docker's API over TCP with mutual TLS, for people with a certificate of the cluster.
+//! Serves the Docker API over TCP with mutual TLS, to users with a cluster-issued certificate.
 //!
-//! While this node is in a swarm, two loops keep what connections need: the certificate that clients see, asked for at a
-//! manager, and whom the cluster lets in, as the session tells. Without either, every connection is refused. One whose
-//! certificate is revoked is ended at once, whatever passes on it.
+//! While this node is in a swarm, one loop renews the server certificate from a manager and another
+//! follows the list of authorized clients in the agent's session. Until both are available, every
+//! connection is rejected. Revoking a certificate closes its connections immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,35 +31,36 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::environment::Host;
+use crate::host::Host;
 use crate::timing::{KEEP_ALIVE, START_RETRY, START_RETRY_MAX};
 
-/// Authenticated connections of one listener: half of what the API serves, so that its unix socket stays usable.
+/// Limit of authenticated connections per listener. Half of the API's total, so that the unix
+/// socket stays usable.
 const CONNECTIONS_MAX: usize = 2048;
-/// Connections of one user to one listener.
+/// Limit of connections per user and listener.
 const USER_CONNECTIONS_MAX: usize = 512;
-/// Part of the life of a certificate after which the next is asked for.
+/// Fraction of a certificate's lifetime after which it is renewed.
 const RENEW_AT: f64 = 0.5;
-/// Between two certificates for the same names, however short they live.
-const PAUSE: Duration = Duration::from_secs(60);
-/// By which every machine reaches itself.
-const OWN_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
-/// Most names that a manager takes.
+/// Minimum interval between renewals for the same names, even for short-lived certificates.
+const RENEW_INTERVAL_MIN: Duration = Duration::from_secs(60);
+/// Loopback names, included in every server certificate.
+const LOOPBACK_NAMES: [&str; 2] = ["localhost", "127.0.0.1"];
+/// Limit of names that a manager accepts in a certificate request.
 const NAMES_MAX: usize = 64;
 
-/// What connections need. Shared by whoever accepts them and the node's membership.
+/// TLS state of the Docker API, shared by the listeners and the node's membership.
 #[derive(Clone, Debug, Default)]
-pub struct Remote {
-    /// Names that people reach this node by, beside the host's own; `None`: the API is not served on TCP.
+pub struct DockerTls {
+    /// Extra names for the server certificate; `None` if the API is not served over TCP.
     names: Option<Arc<[String]>>,
     access: Arc<watch::Sender<Access>>,
-    /// Changes with the addresses of this machine.
+    /// Signals a change of the host's addresses.
     moved: Arc<watch::Sender<()>>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Access {
-    /// With the cluster whose it is.
+    /// The server certificate, and the cluster that issued it.
     server: Option<(DockerServer, ClusterId)>,
     clients: BTreeMap<Fingerprint, Rights>,
 }
@@ -70,8 +71,8 @@ impl Access {
     }
 }
 
-impl Remote {
-    /// For a node that people reach by these names, too.
+impl DockerTls {
+    /// Enables the API over TLS, with `names` as extra names in the server certificate.
     #[must_use]
     pub fn new(names: Vec<String>) -> Self {
         Self {
@@ -80,13 +81,13 @@ impl Remote {
         }
     }
 
-    /// The machine may have other addresses now.
-    pub fn look_at_addresses(&self) {
+    /// Signals that the host's addresses may have changed, so the certificate may need new names.
+    pub fn addresses_changed(&self) {
         self.moved.send_modify(|()| ());
     }
 
-    /// Keeps certificate and clients while this node is a member; afterwards nobody is let in.
-    pub async fn keep(
+    /// Maintains the server certificate and client list until cancelled, then rejects all clients.
+    pub async fn maintain(
         self,
         identity: Arc<Identity>,
         host: Arc<dyn Host>,
@@ -102,7 +103,7 @@ impl Remote {
         tokio::select! {
             () = cancel.cancelled() => {}
             () = self.follow_clients(session) => {}
-            () = self.keep_certificate(&identity, names, managers) => {}
+            () = self.renew_certificate(&identity, names, managers) => {}
         }
         self.access.send_replace(Access::default());
     }
@@ -124,9 +125,9 @@ impl Remote {
                     .filter_map(|(known, rights)| Some((known[..].try_into().ok()?, rights?)))
                     .collect();
                 self.access.send_if_modified(|access| {
-                    let news = access.clients != clients;
+                    let changed = access.clients != clients;
                     access.clients = clients;
-                    news
+                    changed
                 });
             }
             if session.changed().await.is_err() {
@@ -136,7 +137,7 @@ impl Remote {
         }
     }
 
-    async fn keep_certificate(
+    async fn renew_certificate(
         &self,
         identity: &Arc<Identity>,
         names: impl Fn() -> Vec<String>,
@@ -150,14 +151,14 @@ impl Remote {
         loop {
             moved.borrow_and_update();
             let addrs = managers.borrow_and_update().clone();
-            // Of another root, it is another one.
+            // A change of names or of the root CA requires a new certificate.
             let wanted = (names(), identity.root_digest());
             let wait = match &known {
                 Some((names, validity)) if *names == wanted => {
                     let validity: &swarm_identity::Validity = validity;
                     match validity.renewal(RENEW_AT, SystemTime::now()) {
-                        // One with a short life may be due from the beginning.
-                        Renewal::Due => PAUSE.saturating_sub(since.elapsed()),
+                        // A short-lived certificate may be due for renewal as soon as it is issued.
+                        Renewal::Due => RENEW_INTERVAL_MIN.saturating_sub(since.elapsed()),
                         Renewal::In(wait) => wait,
                     }
                 }
@@ -169,7 +170,7 @@ impl Remote {
                         if !server.refused.is_empty() {
                             tracing::warn!(
                                 names = ?server.refused,
-                                "people cannot reach Docker's API of this node by names that are another node's too"
+                                "the Docker API certificate omits names that another node also uses"
                             );
                         }
                         retry = START_RETRY;
@@ -182,7 +183,7 @@ impl Remote {
                     }
                     Err(reason) => tracing::warn!(
                         reason,
-                        "no certificate for Docker's API on TCP, will try again"
+                        "cannot obtain a TLS certificate for the Docker API; retrying"
                     ),
                 }
             }
@@ -198,41 +199,42 @@ impl Remote {
         }
     }
 
-    /// Connections of people whom the cluster lets in; none ever without a listener. Never ends by itself.
+    /// Returns an endless stream of authorized client connections. Without a listener, the stream
+    /// never yields.
     pub fn incoming(
         self,
         listener: Option<TcpListener>,
     ) -> impl Stream<Item = io::Result<docker::Client>> + Send {
-        let accepting = listener.map(|listener| Accepting {
-            remote: self,
+        let acceptor = listener.map(|listener| Acceptor {
+            docker_tls: self,
             listener,
             pool: Pool::default(),
             users: Quota::new(USER_CONNECTIONS_MAX, CONNECTIONS_MAX),
             handshakes: JoinSet::new(),
         });
-        stream::unfold(accepting, |accepting| async move {
-            let Some(mut accepting) = accepting else {
+        stream::unfold(acceptor, |acceptor| async move {
+            let Some(mut acceptor) = acceptor else {
                 return std::future::pending().await;
             };
-            let connection = accepting.next().await;
+            let connection = acceptor.next().await;
             let person = Arc::clone(&connection.person);
             let client = docker::Client::new(connection).of(Some(person));
-            Some((Ok(client), Some(accepting)))
+            Some((Ok(client), Some(acceptor)))
         })
     }
 }
 
-/// Names and addresses that people may reach this node by.
+/// Lists the names and addresses to include in the server certificate.
 fn names_of(hostname: &str, more: &[String], host: &dyn Host) -> Vec<String> {
-    let mut names: Vec<String> = OWN_NAMES.map(str::to_owned).to_vec();
+    let mut names: Vec<String> = LOOPBACK_NAMES.map(str::to_owned).to_vec();
     names.extend(more.iter().cloned());
     if swarm_identity::docker::is_server_name(hostname) {
         names.push(hostname.to_owned());
     }
     let addresses = host.addresses().unwrap_or_default().into_iter();
-    // Bridges of containers come and go, and nobody reaches the API there.
+    // Skip container bridges: they change often, and clients do not connect through them.
     let addresses =
-        addresses.filter(|address| !crate::address::is_for_containers(&address.interface));
+        addresses.filter(|address| !crate::address::is_container_bridge(&address.interface));
     let mut addresses: Vec<IpAddr> = addresses.map(|address| address.addr).collect();
     addresses.sort_unstable();
     names.extend(addresses.iter().map(IpAddr::to_string));
@@ -242,7 +244,7 @@ fn names_of(hostname: &str, more: &[String], host: &dyn Host) -> Vec<String> {
     names
 }
 
-/// Asks one manager after the other.
+/// Requests a server certificate from each manager in turn, until one issues it.
 async fn request(
     identity: &Arc<Identity>,
     managers: &[String],
@@ -258,16 +260,16 @@ async fn request(
     Err(refused)
 }
 
-struct Accepting {
-    remote: Remote,
+struct Acceptor {
+    docker_tls: DockerTls,
     listener: TcpListener,
     pool: Pool,
     users: Quota,
-    handshakes: JoinSet<Option<RemoteConnection>>,
+    handshakes: JoinSet<Option<TlsConnection>>,
 }
 
-impl Accepting {
-    async fn next(&mut self) -> RemoteConnection {
+impl Acceptor {
+    async fn next(&mut self) -> TlsConnection {
         loop {
             tokio::select! {
                 Some(done) = self.handshakes.join_next() => match done {
@@ -276,10 +278,10 @@ impl Accepting {
                     Err(error) => tracing::error!(%error, "a TLS handshake ended abnormally"),
                 },
                 (stream, peer, ticket) = self.pool.accept(|| self.listener.accept()) => {
-                    let (access, users) = (self.remote.access.subscribe(), self.users.clone());
+                    let (access, users) = (self.docker_tls.access.subscribe(), self.users.clone());
                     self.handshakes.spawn(async move {
                         admit(stream, ticket, access, &users).await.unwrap_or_else(|reason| {
-                            tracing::warn!(%peer, reason, "client of Docker's API refused");
+                            tracing::warn!(%peer, reason, "Docker API client rejected");
                             None
                         })
                     });
@@ -289,18 +291,20 @@ impl Accepting {
     }
 }
 
-/// Authenticates a client, and moves its connection from the pool to its user's quota. `None` if it is evicted first.
+/// Authenticates a client, and moves its connection from the pool to its user's quota. Returns
+/// `None` if the connection is evicted first.
 async fn admit(
     stream: TcpStream,
     ticket: Ticket,
     access: watch::Receiver<Access>,
     users: &Quota,
-) -> Result<Option<RemoteConnection>, String> {
+) -> Result<Option<TlsConnection>, String> {
     let text = |error: io::Error| error.to_string();
     let server = access.borrow().server.clone();
     let (server, cluster) = server
-        .ok_or("this node has no certificate for it now: it is in no swarm, or hears no manager")?;
-    // No limit for what is not read: people stop their terminals. One that has gone is found by the probes below.
+        .ok_or("this node has no server certificate: it is not in a swarm or cannot reach a manager")?;
+    // Set no timeout for unread data, since users suspend their terminals. TCP keepalives detect
+    // dead peers.
     stream.set_nodelay(true).map_err(text)?;
     setsockopt(&stream, sockopt::KeepAlive, &true)
         .and_then(|()| setsockopt(&stream, sockopt::TcpKeepIdle, &KEEP_ALIVE))
@@ -313,7 +317,7 @@ async fn admit(
     let certificates = stream.get_ref().1.peer_certificates();
     let certificate = certificates
         .and_then(<[_]>::first)
-        .ok_or("it has no certificate")?;
+        .ok_or("the client sent no certificate")?;
     let client = client_of(certificate, &cluster).map_err(|error| error.to_string())?;
     let rights = access.borrow().clients.get(&client.fingerprint).cloned();
     let rights = rights.ok_or_else(|| format!("the certificate of {} was revoked", client.name))?;
@@ -331,7 +335,8 @@ async fn admit(
         }
     };
     ticket.authenticated();
-    // To end the connection from outside, whoever waits on it.
+    // Duplicate the socket, so that revocation can shut it down while another task is blocked on
+    // it.
     let socket = stream.get_ref().0.as_fd().try_clone_to_owned();
     let socket = socket.map_err(text)?;
     let from = stream
@@ -349,11 +354,11 @@ async fn admit(
         },
         rights,
     });
-    tracing::debug!(name = client.name, "client of Docker's API");
-    Ok(Some(RemoteConnection {
+    tracing::debug!(name = client.name, "Docker API client connected");
+    Ok(Some(TlsConnection {
         person,
         stream,
-        _guard: AbortOnDropHandle::new(tokio::spawn(guard(access, client, socket))),
+        _guard: AbortOnDropHandle::new(tokio::spawn(close_on_revocation(access, client, socket))),
         _permit: permit,
     }))
 }
@@ -371,28 +376,28 @@ async fn refuse(stream: &mut TlsStream<TcpStream>, reason: &str) -> io::Result<(
     stream.shutdown().await
 }
 
-/// Ends a connection as soon as its client is not let in any more.
-async fn guard(mut access: watch::Receiver<Access>, client: Client, socket: OwnedFd) {
-    // An error: nobody keeps the access any more, since the process ends.
+/// Shuts down a connection as soon as its client is no longer authorized.
+async fn close_on_revocation(mut access: watch::Receiver<Access>, client: Client, socket: OwnedFd) {
+    // An error means that the sender was dropped because the process is exiting.
     let _ = access.wait_for(|access| !access.admits(&client)).await;
     tracing::info!(
         name = client.name,
-        "connection to Docker's API ended: its certificate does not count any more"
+        "closing a Docker API connection: the client certificate is no longer authorized"
     );
-    // It may be closed already.
+    // The socket may already be closed.
     let _ = shutdown(socket.as_raw_fd(), Shutdown::Both);
 }
 
-/// A connection of a person whom the cluster lets in.
+/// The TLS connection of an authorized user.
 #[derive(Debug)]
-pub struct RemoteConnection {
+pub struct TlsConnection {
     person: Arc<Person>,
     stream: TlsStream<TcpStream>,
     _guard: AbortOnDropHandle<()>,
     _permit: QuotaPermit,
 }
 
-impl AsyncRead for RemoteConnection {
+impl AsyncRead for TlsConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -402,7 +407,7 @@ impl AsyncRead for RemoteConnection {
     }
 }
 
-impl AsyncWrite for RemoteConnection {
+impl AsyncWrite for TlsConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -1,6 +1,8 @@
-//! Figures for Prometheus, and whether this node lives and serves: plain HTTP, off unless the settings say where.
+//! Serves Prometheus metrics and the health and readiness probes over plain HTTP. Disabled unless
+//! `metrics-listen` is set.
 //!
-//! Each scrape reads what there is then; nothing is counted in between but by the kernel, the raft group and the journal.
+//! Each scrape reads current values. Counters come from the kernel, Raft and the journal; this
+//! module keeps none between scrapes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,20 +36,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::node::Node;
 
-/// Scrapes at once; more wait.
+/// Limit of concurrent scrapes; further ones wait.
 const SCRAPES_MAX: usize = 16;
-/// Bytes of a request's headers.
+/// Size limit of a request's headers, in bytes.
 const HEADERS_MAX: usize = 16 << 10;
-/// For a request to come, and to be answered.
-const WITHIN: Duration = Duration::from_secs(30);
-/// As Prometheus wants it.
+/// Timeout for reading a request's headers, and for collecting the metrics.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Content type of the OpenMetrics text format.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type Labels = Vec<(&'static str, String)>;
 type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
 type Counters = Family<Labels, Counter<f64, AtomicU64>>;
 
-/// The figures of one scrape.
+/// The metrics of one scrape.
 #[derive(Default)]
 struct Scrape(Registry);
 
@@ -72,7 +74,7 @@ impl Scrape {
     }
 }
 
-#[allow(clippy::cast_precision_loss)] // beyond 2^53 nobody counts by one
+#[allow(clippy::cast_precision_loss)] // precision above 2^53 does not matter
 fn set(gauges: &Gauges, labels: &Labels, value: u64) {
     gauges.get_or_create(labels).set(value as f64);
 }
@@ -85,7 +87,7 @@ fn add(counters: &Counters, labels: &Labels, value: u64) {
 /// The text of a scrape, which counts against [`SCRAPES_MAX`] until it is sent.
 struct Exposition {
     text: String,
-    _turn: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Exposition {
@@ -94,15 +96,15 @@ impl AsRef<[u8]> for Exposition {
     }
 }
 
-/// What is asked.
-pub struct Figures {
+/// The HTTP server for `/metrics`, `/health` and `/ready`.
+pub struct MetricsServer {
     node: Arc<Node>,
     containers: Containers,
     scrapes: Arc<Semaphore>,
 }
 
-impl Figures {
-    /// Of this node and its containers.
+impl MetricsServer {
+    /// Creates a server for this node and its containers.
     #[must_use]
     pub fn new(node: Arc<Node>, containers: Containers) -> Self {
         Self {
@@ -112,16 +114,16 @@ impl Figures {
         }
     }
 
-    /// Serves scrapes until it is dropped; never ends by itself. Without a listener it does nothing.
+    /// Serves requests until it is dropped. Without a listener it waits forever.
     pub async fn serve(self, listener: Option<TcpListener>) {
         let Some(listener) = listener else {
             return std::future::pending().await;
         };
         // No client authenticates here, so all connections stay in the pool.
-        let (figures, pool) = (Arc::new(self), Pool::default());
+        let (server, pool) = (Arc::new(self), Pool::default());
         loop {
             let (stream, _, ticket) = pool.accept(|| listener.accept()).await;
-            tokio::spawn(Arc::clone(&figures).connected(stream, ticket));
+            tokio::spawn(Arc::clone(&server).connected(stream, ticket));
         }
     }
 
@@ -132,12 +134,12 @@ impl Figures {
         }
         let (evicted, ticket) = (ticket.evicted(), Arc::new(ticket));
         let service = service_fn(move |request| {
-            let (figures, ticket) = (Arc::clone(&self), Arc::clone(&ticket));
-            async move { Ok::<_, Infallible>(figures.answer(&request, &ticket).await) }
+            let (server, ticket) = (Arc::clone(&self), Arc::clone(&ticket));
+            async move { Ok::<_, Infallible>(server.respond(&request, &ticket).await) }
         });
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(WITHIN)
+            .header_read_timeout(REQUEST_TIMEOUT)
             .max_buf_size(HEADERS_MAX)
             .serve_connection(TokioIo::new(stream), service);
         tokio::select! {
@@ -148,68 +150,68 @@ impl Figures {
         }
     }
 
-    async fn answer(&self, request: &Request<Incoming>, ticket: &Ticket) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: &Request<Incoming>, ticket: &Ticket) -> Response<Full<Bytes>> {
         let scrape = async {
-            let _turn = Arc::clone(&self.scrapes).acquire_owned().await.ok();
+            let _permit = Arc::clone(&self.scrapes).acquire_owned().await.ok();
             let text = ticket.protect(self.text()).await;
-            Bytes::from_owner(Exposition { text, _turn })
+            Bytes::from_owner(Exposition { text, _permit })
         };
         let (status, kind, text) = match request.uri().path() {
-            "/metrics" => match tokio::time::timeout(WITHIN, scrape).await {
+            "/metrics" => match tokio::time::timeout(REQUEST_TIMEOUT, scrape).await {
                 Ok(text) => (StatusCode::OK, OPEN_METRICS, text),
                 Err(_) => {
-                    let text = format!("the figures were not read within {WITHIN:?}\n");
+                    let text = format!("collecting metrics timed out after {REQUEST_TIMEOUT:?}\n");
                     (StatusCode::SERVICE_UNAVAILABLE, "text/plain", text.into())
                 }
             },
-            "/health" => (StatusCode::OK, "text/plain", "swarmd runs\n".into()),
-            "/ready" => match ticket.protect(self.trouble()).await {
+            "/health" => (StatusCode::OK, "text/plain", "swarmd is running\n".into()),
+            "/ready" => match ticket.protect(self.not_ready_reason()).await {
                 None => (StatusCode::OK, "text/plain", "ready\n".into()),
-                Some(trouble) => (
+                Some(reason) => (
                     StatusCode::SERVICE_UNAVAILABLE,
                     "text/plain",
-                    format!("{trouble}\n").into(),
+                    format!("{reason}\n").into(),
                 ),
             },
             _ => {
-                let text = "there are /metrics, /health and /ready\n".to_owned();
+                let text = "not found; use /metrics, /health or /ready\n".to_owned();
                 (StatusCode::NOT_FOUND, "text/plain", text.into())
             }
         };
-        let mut answer = Response::new(Full::new(text));
-        *answer.status_mut() = status;
-        answer
+        let mut response = Response::new(Full::new(text));
+        *response.status_mut() = status;
+        response
             .headers_mut()
             .insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-        answer
+        response
     }
 
-    /// What keeps this node from doing its part.
-    async fn trouble(&self) -> Option<String> {
+    /// Returns why this node is not ready, or `None` if it is.
+    async fn not_ready_reason(&self) -> Option<String> {
         let info = self.node.info();
-        let has_leader = self.node.ask_manager(|manager| manager.raft().has_leader());
+        let has_leader = self.node.query_manager(|manager| manager.raft().has_leader());
         let serves = info.control_available && has_leader.await == Some(true);
         match info.state() {
             _ if !info.error.is_empty() => Some(info.error),
             LocalState::Active if info.role() == NodeRole::Manager && !serves => {
-                Some("the manager is being prepared, or hears no leader".to_owned())
+                Some("the manager is starting or cannot reach a leader".to_owned())
             }
             LocalState::Active => None,
             LocalState::Pending => Some("the node is joining or leaving a swarm".to_owned()),
-            _ => Some("the node is in no swarm".to_owned()),
+            _ => Some("the node is not part of a swarm".to_owned()),
         }
     }
 
     async fn text(&self) -> String {
         let mut scrape = Scrape::default();
-        self.of_node(&mut scrape).await;
-        self.of_containers(&mut scrape).await;
-        self.of_networks(&mut scrape).await;
-        self.of_manager(&mut scrape).await;
+        self.collect_node(&mut scrape).await;
+        self.collect_containers(&mut scrape).await;
+        self.collect_networks(&mut scrape).await;
+        self.collect_manager(&mut scrape).await;
         scrape.text()
     }
 
-    async fn of_node(&self, scrape: &mut Scrape) {
+    async fn collect_node(&self, scrape: &mut Scrape) {
         let info = self.node.info();
         let role = match info.role() {
             _ if info.node_id.is_empty() => "none",
@@ -222,12 +224,12 @@ impl Figures {
             ("version", info.version.clone()),
             ("role", role.to_owned()),
         ];
-        set(&scrape.gauge("swarm_node_info", "This node"), &labels, 1);
-        let is_ready = self.trouble().await.is_none();
-        let ready = scrape.gauge("swarm_node_ready", "Whether this node does its part");
+        set(&scrape.gauge("swarm_node_info", "Node name, ID, version and role"), &labels, 1);
+        let is_ready = self.not_ready_reason().await.is_none();
+        let ready = scrape.gauge("swarm_node_ready", "Whether this node is ready, as reported by /ready");
         set(&ready, &Vec::new(), u64::from(is_ready));
-        let size = scrape.gauge("swarm_disk_bytes", "Size of the disk that swarmd writes to");
-        let free = scrape.gauge("swarm_disk_free_bytes", "What is left of it");
+        let size = scrape.gauge("swarm_disk_bytes", "Size of the data directory's file system");
+        let free = scrape.gauge("swarm_disk_free_bytes", "Free space on that file system");
         for disk in info.disks {
             let labels = vec![("path", disk.path)];
             set(&size, &labels, disk.total_bytes);
@@ -235,14 +237,14 @@ impl Figures {
         }
         let ends = scrape.gauge(
             "swarm_certificate_expiry_timestamp_seconds",
-            "When the certificate of this node ends",
+            "Expiry time of this node's certificate",
         );
         if let Some(at) = &info.certificate_expires {
             set(&ends, &Vec::new(), since_epoch(at).as_secs());
         }
     }
 
-    async fn of_networks(&self, scrape: &mut Scrape) {
+    async fn collect_networks(&self, scrape: &mut Scrape) {
         let dataplane = self.node.dataplane();
         let broken = dataplane
             .faults()
@@ -252,14 +254,14 @@ impl Figures {
         set(
             &scrape.gauge(
                 "swarm_network_faults",
-                "Broken hops that this node has found",
+                "Broken network hops detected by this node",
             ),
             &Vec::new(),
             broken as u64,
         );
         let denied = scrape.counter(
             "swarm_network_denied",
-            "Attempts that a network's policy has refused",
+            "Connection attempts denied by a network policy",
         );
         for denial in dataplane.denials().await.unwrap_or_default() {
             add(
@@ -274,7 +276,7 @@ impl Figures {
         }
     }
 
-    async fn of_containers(&self, scrape: &mut Scrape) {
+    async fn collect_containers(&self, scrape: &mut Scrape) {
         let running = self
             .containers
             .list()
@@ -287,11 +289,11 @@ impl Figures {
         let read: Vec<(ContainerView, ContainerStats)> =
             join_all(read).await.into_iter().flatten().collect();
         let networks = self.node.networks_by_id().await.unwrap_or_default();
-        let cpu = scrape.counter("swarm_container_cpu_seconds", "Processor time");
+        let cpu = scrape.counter("swarm_container_cpu_seconds", "CPU time used");
         let memory = scrape.gauge("swarm_container_memory_bytes", "Memory in use");
         let limit = scrape.gauge(
             "swarm_container_memory_limit_bytes",
-            "Memory that it may use",
+            "Memory limit",
         );
         let processes = scrape.gauge("swarm_container_processes", "Processes and threads");
         let connections = scrape.gauge(
@@ -300,13 +302,13 @@ impl Figures {
         );
         let restarts = scrape.gauge(
             "swarm_task_restarts",
-            "How many restarts in a row led to this task",
+            "Consecutive restarts that preceded this task",
         );
         let received = scrape.counter("swarm_container_network_receive_bytes", "Bytes received");
         let sent = scrape.counter("swarm_container_network_transmit_bytes", "Bytes sent");
         let errors = scrape.counter(
             "swarm_container_network_errors",
-            "Packets that were damaged or dropped",
+            "Packet errors and drops",
         );
         for (view, stats) in &read {
             let (service, name) = match &view.task {
@@ -329,7 +331,8 @@ impl Figures {
                 set(&restarts, &labels, task.restarts.into());
             }
             for (link, numbers) in &stats.links {
-                // Its networks in their order, then the bridge that leads out.
+                // ethN is the task's Nth network; the gateway bridge comes last and keeps its link
+                // name.
                 let at = link
                     .strip_prefix("eth")
                     .and_then(|at| at.parse::<usize>().ok());
@@ -355,8 +358,8 @@ impl Figures {
         }
     }
 
-    async fn of_manager(&self, scrape: &mut Scrape) {
-        let manager = self.node.ask_manager(|manager| {
+    async fn collect_manager(&self, scrape: &mut Scrape) {
+        let manager = self.node.query_manager(|manager| {
             let failures = manager.journal().map(Journal::failures);
             let sessions = manager.relay().sessions();
             (
@@ -370,49 +373,49 @@ impl Figures {
         };
         let none = Vec::new();
         let leadership = raft.leadership().borrow().clone();
-        let leads = scrape.gauge("swarm_manager_leader", "Whether this manager leads");
+        let leads = scrape.gauge("swarm_manager_leader", "Whether this manager is the leader");
         set(&leads, &none, u64::from(leadership.is_leader));
         let knows = scrape.gauge(
             "swarm_raft_has_leader",
-            "Whether this manager hears a leader",
+            "Whether this manager can reach a leader",
         );
         set(&knows, &none, u64::from(raft.has_leader()));
         set(
-            &scrape.gauge("swarm_raft_term", "Term of the raft group"),
+            &scrape.gauge("swarm_raft_term", "Current Raft term"),
             &none,
             leadership.term,
         );
         let progress = raft.progress();
-        let last = scrape.gauge("swarm_raft_log_index", "Last entry of this manager's log");
+        let last = scrape.gauge("swarm_raft_log_index", "Index of the last Raft log entry");
         set(&last, &none, progress.last_index);
         let committed = scrape.gauge(
             "swarm_raft_committed_index",
-            "Last entry that it knows to be committed",
+            "Index of the last entry known to be committed",
         );
         set(&committed, &none, progress.committed);
         let applied = scrape.gauge(
             "swarm_raft_applied_index",
-            "Last entry that is in its state",
+            "Index of the last applied entry",
         );
         set(&applied, &none, raft.store().state().index());
         let members = scrape.gauge(
             "swarm_raft_members",
-            "Managers that vote, as this one hears them",
+            "Voting managers, by reachability from this manager",
         );
         let voters = raft.members().into_iter().filter(|member| member.voter);
-        let (heard, silent): (Vec<_>, Vec<_>) = voters.partition(|member| member.reachable);
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = voters.partition(|member| member.reachable);
         set(
             &members,
             &vec![("reachable", "true".to_owned())],
-            heard.len() as u64,
+            reachable.len() as u64,
         );
         set(
             &members,
             &vec![("reachable", "false".to_owned())],
-            silent.len() as u64,
+            unreachable.len() as u64,
         );
         add(
-            &scrape.counter("swarm_store_changes", "Changes to objects since the start"),
+            &scrape.counter("swarm_store_changes", "Object changes since this manager started"),
             &none,
             raft.store().changes(),
         );
@@ -434,12 +437,12 @@ impl Figures {
         let (state, now) = (raft.store().state(), SystemTime::now());
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let counted = tokio::task::spawn_blocking(move || cluster(&state, now)).await;
-        of_cluster(scrape, &counted.unwrap_or_default());
+        collect_cluster(scrape, &counted.unwrap_or_default());
     }
 }
 
-/// The same from every manager.
-fn of_cluster(scrape: &mut Scrape, cluster: &Cluster) {
+/// Adds the cluster-wide metrics, which are the same on every manager.
+fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     let by = |name: &'static str, key: &str| vec![(name, key.to_owned())];
     let nodes = scrape.gauge("swarm_manager_nodes", "Nodes by state");
     for (state, count) in &cluster.nodes {
@@ -453,18 +456,18 @@ fn of_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     for (kind, count) in &cluster.objects {
         set(&objects, &by("kind", kind), *count);
     }
-    let waiting = scrape.gauge("swarm_scheduler_waiting_tasks", "Tasks that no node takes");
+    let waiting = scrape.gauge("swarm_scheduler_waiting_tasks", "Tasks waiting for a suitable node");
     set(&waiting, &Vec::new(), cluster.waiting);
-    let wanted = scrape.gauge("swarm_service_tasks_desired", "Tasks that are to run");
-    let running = scrape.gauge("swarm_service_tasks_running", "Tasks that run");
+    let wanted = scrape.gauge("swarm_service_tasks_desired", "Desired number of tasks");
+    let running = scrape.gauge("swarm_service_tasks_running", "Running tasks");
     for (service, [is_wanted, runs]) in &cluster.services {
         set(&wanted, &by("service", service), *is_wanted);
         set(&running, &by("service", service), *runs);
     }
-    let addresses = scrape.gauge("swarm_network_addresses", "Addresses that a network has");
+    let addresses = scrape.gauge("swarm_network_addresses", "Size of the network's address pool");
     let used = scrape.gauge(
         "swarm_network_addresses_used",
-        "Addresses that somebody has",
+        "Allocated addresses",
     );
     for (network, [in_use, all]) in &cluster.networks {
         set(&addresses, &by("network", network), *all);

@@ -1,4 +1,4 @@
-//! What a node says of itself and of its tasks. Changes nothing of its membership.
+//! Information about this node and access to its tasks (logs, exec). Never changes the membership.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -15,15 +15,15 @@ use swarm_proto::v1::{InfoResponse, LocalNetwork, LocalState, Platform, Registry
 use swarm_proto::{NetworkId, NodeId};
 use tonic::Status;
 
-use super::{Node, is_unheard, outside, runtime_status};
+use super::{Node, is_disconnected, not_in_swarm, runtime_status};
 use crate::manager::RunningManager;
 use crate::member::Membership;
-use crate::timing::BUSY_MAX;
+use crate::timing::LOCK_TIMEOUT;
 
 impl Node {
-    /// Whom the programs in tasks are connected to.
+    /// Lists the outbound connections of each running task.
     pub async fn calls(&self) -> Vec<TaskCalls> {
-        let Ok(containers) = self.on.runtime.list().await else {
+        let Ok(containers) = self.env.runtime.list().await else {
             return Vec::new();
         };
         let running = containers.into_iter().filter_map(|container| {
@@ -46,9 +46,9 @@ impl Node {
         read.await.unwrap_or_default()
     }
 
-    /// Names of the cluster's networks that are on this node now.
+    /// Returns the names of the cluster networks present on this node, by ID.
     pub async fn networks_by_id(&self) -> Option<BTreeMap<NetworkId, String>> {
-        let member = tokio::time::timeout(BUSY_MAX, self.member.read())
+        let member = tokio::time::timeout(LOCK_TIMEOUT, self.member.read())
             .await
             .ok()?;
         let held = member.as_ref()?.agent.held_networks().await;
@@ -58,23 +58,23 @@ impl Node {
         Some(names.collect())
     }
 
-    /// What `swarm info` shows.
+    /// Returns the node information for `swarm info`.
     pub fn info(&self) -> InfoResponse {
         let mut info = InfoResponse {
             state: LocalState::Inactive.into(),
-            hostname: self.on.hostname.clone(),
+            hostname: self.env.hostname.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             now: Some(SystemTime::now().into()),
-            network_faults: self.on.dataplane.faults(),
+            network_faults: self.env.dataplane.faults(),
             disks: self
-                .on
+                .env
                 .host
-                .disk_use(&self.on.data_dir)
+                .disk_use(&self.env.data_dir)
                 .into_iter()
                 .collect(),
             ..Default::default()
         };
-        // Whoever joins or leaves holds the lock until it is done: that is what is to be said then.
+        // The lock is held for the whole of a join or leave, so report that as pending.
         let Ok(member) = self.member.try_read() else {
             info.set_state(LocalState::Pending);
             return info;
@@ -89,10 +89,10 @@ impl Node {
         info.node_id = member.identity.node_id().to_string();
         info.cluster_id = member.identity.cluster_id().to_string();
         info.set_role(member.identity.role());
-        let place = &member.place.settings;
-        info.advertise_addr = place.advertise_addr.to_string();
-        info.data_path_addr = place.data_path_addr.to_string();
-        info.error = self.troubles(member).join("; ");
+        let location = &member.location.settings;
+        info.advertise_addr = location.advertise_addr.to_string();
+        info.data_path_addr = location.data_path_addr.to_string();
+        info.error = self.problems(member).join("; ");
         info.managers = member.managers();
         info.containers_running =
             u32::try_from(member.agent.containers_running()).unwrap_or(u32::MAX);
@@ -110,16 +110,16 @@ impl Node {
         info
     }
 
-    /// What keeps a member from taking part in its swarm now.
-    fn troubles(&self, member: &Membership) -> Vec<String> {
-        let local = self.on.host.addresses().unwrap_or_default();
-        let moved = member.known.place(&local).trouble;
+    /// Lists the problems that currently keep this node from participating in its swarm.
+    fn problems(&self, member: &Membership) -> Vec<String> {
+        let local = self.env.host.addresses().unwrap_or_default();
+        let moved = member.stored.locate(&local).address_error;
         let session = member.agent.session();
         let session = session.borrow();
-        let unheard = match &session.last_error {
-            Some(error) if is_unheard(&session) => Some(format!(
-                "no manager has a session with this node (if all have new addresses, `swarm join` \
-                 with one of them tells it): {error}"
+        let disconnected = match &session.last_error {
+            Some(error) if is_disconnected(&session) => Some(format!(
+                "this node is not connected to any manager (if all managers have new addresses, \
+                 run `swarm join` with one of them): {error}"
             )),
             _ => None,
         };
@@ -132,10 +132,10 @@ impl Node {
                  recover --certificates` on a manager"
                     .to_owned()
             });
-        expired.into_iter().chain(moved).chain(unheard).collect()
+        expired.into_iter().chain(moved).chain(disconnected).collect()
     }
 
-    /// The gateway bridge, and the overlay networks that a task of this node is on.
+    /// Lists the gateway bridge and the overlay networks that this node's tasks use.
     pub async fn local_networks(&self) -> Vec<LocalNetwork> {
         let Some(member) = &*self.member.read().await else {
             return Vec::new();
@@ -143,38 +143,38 @@ impl Node {
         local_networks(&member.agent, &member.identity.node_id()).await
     }
 
-    /// What the registry says of an image now.
+    /// Resolves an image reference to its digest and platforms by querying the registry.
     ///
     /// # Errors
-    /// There is no such image, or no such registry.
+    /// Fails if the image does not exist or the registry is unreachable.
     pub async fn resolve_image(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(String, Vec<Platform>), RuntimeError> {
-        self.on.runtime.resolve(image, auth).await
+        self.env.runtime.resolve(image, auth).await
     }
 
     /// Starts a process in the container of a task of this node.
     ///
     /// # Errors
-    /// There is no such task here, or the process cannot be started.
+    /// Fails if the task is not on this node, or the process cannot be started.
     pub async fn exec(&self, task: &str, config: ExecConfig) -> Result<ExecSession, Status> {
         let member = self.member.read().await;
-        let agent = &member.as_ref().ok_or_else(outside)?.agent;
+        let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
         agent
             .exec(task, config)
             .await
             .map_err(|error| agent_status(&error))
     }
 
-    /// The output of a task of this node.
+    /// Streams the logs of a task on this node.
     ///
     /// # Errors
-    /// There is no such task here.
+    /// Fails if the task is not on this node.
     pub async fn logs(&self, task: &str, options: LogOptions) -> Result<LogStream, Status> {
         let member = self.member.read().await;
-        let agent = &member.as_ref().ok_or_else(outside)?.agent;
+        let agent = &member.as_ref().ok_or_else(not_in_swarm)?.agent;
         agent
             .logs(task, options)
             .await
@@ -182,8 +182,8 @@ impl Node {
     }
 }
 
-/// The gateway bridge with its own ID, then the overlay networks that exist here now. The bridge is the
-/// node's before the first task needs it; only then it gets a subnet, one that no network has.
+/// Lists the gateway bridge, then the overlay networks present on this node. The bridge is always
+/// listed, but gets its subnet, which overlaps no network, only when the first task needs it.
 async fn local_networks(agent: &Agent, node: &NodeId) -> Vec<LocalNetwork> {
     let mut networks = vec![LocalNetwork {
         id: gateway_id(node),
@@ -212,7 +212,7 @@ async fn local_networks(agent: &Agent, node: &NodeId) -> Vec<LocalNetwork> {
     networks
 }
 
-/// The node's own bridge has an ID of the node's own: the same one for as long as the node is a member.
+/// Derives the gateway bridge's ID from the node ID, so it is stable while the node is a member.
 fn gateway_id(node: &NodeId) -> String {
     let digest = Sha256::digest(format!("{GATEWAY_BRIDGE} {node}"));
     swarm_proto::id::encode(u128::from_be_bytes(

@@ -1,13 +1,13 @@
-//! Random numbers of the simulation's own: one stream per purpose, all from the seed.
+//! The simulation's random numbers: one independent stream per purpose, all derived from the seed.
 
 use crate::libc_seam::next_random;
 
-/// A stream of numbers.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
-    /// The stream for one purpose of one seed.
+impl Rng {
+    /// Creates the stream for a seed and a purpose.
     pub fn new(seed: u64, purpose: &str) -> Self {
         let mut state = seed ^ 0x5177_a21d_7d15_aa01;
         for byte in purpose.bytes() {
@@ -17,38 +17,38 @@ impl Dice {
         Self(state)
     }
 
-    /// Any number.
+    /// Returns a uniformly distributed `u64`.
     pub fn word(&mut self) -> u64 {
         next_random(&mut self.0)
     }
 
-    /// Below `bound`; 0 if that is 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.word()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True once in so many times; never for 0.
+    /// Returns true with probability 1/`times`; always false if `times` is 0.
     pub fn once_in(&mut self, times: u64) -> bool {
         times > 0 && self.below(times) == 0
     }
 
-    /// True with this probability in a million.
+    /// Returns true with the given probability, in parts per million.
     pub fn ppm(&mut self, probability: u64) -> bool {
         self.below(1_000_000) < probability
     }
 
-    /// One of them.
+    /// Picks a random element.
     pub fn pick<'a, T>(&mut self, among: &'a [T]) -> Option<&'a T> {
         let at = self.below(among.len() as u64) as usize;
         among.get(at)
     }
 
-    /// One of them, as often as their weights say.
+    /// Picks an element with a probability proportional to its weight.
     pub fn weighted<T: Copy>(&mut self, among: &[(T, u64)]) -> T {
         let mut at = self.below(among.iter().map(|(_, weight)| weight).sum());
         let chosen = among
@@ -60,11 +60,11 @@ impl Dice {
                 }
                 None => true,
             });
-        chosen.or(among.first()).expect("there is something").0
+        chosen.or(among.first()).expect("the list is not empty").0
     }
 
-    /// The same with other weights: a quarter is left out, a quarter comes four times as often.
-    /// Seeds that do a few things often find what those that do a little of all do not.
+    /// Randomizes weights: about a quarter become 0, and a quarter are quadrupled. Seeds that
+    /// focus on a few operations find bugs that an even mix misses.
     pub fn stress<T: Copy>(&mut self, among: &[(T, u64)]) -> Vec<(T, u64)> {
         let mut stressed: Vec<(T, u64)> = among
             .iter()
@@ -76,9 +76,9 @@ impl Dice {
         stressed
     }
 
-    /// Around `mean`, most often less, now and then several times as much.
+    /// Returns a value with the given mean: usually lower, occasionally several times higher.
     pub fn around(&mut self, mean: u64) -> u64 {
-        // The product of two even dice has a long tail; its mean is a quarter.
+        // The product of two uniform values has a long tail, and a mean of a quarter of its range.
         let (a, b) = (self.below(1 << 16), self.below(1 << 16));
         ((u128::from(mean) * 4 * u128::from(a) * u128::from(b)) >> 32) as u64
     }

@@ -1,0 +1,100 @@
+//! The [`Host`] trait, through which a node reads its host's addresses, disk usage and description.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::sys::statvfs::statvfs;
+use swarm_agent::description::{DescriptionConfig, DescriptionError, HostDescription};
+use swarm_agent::network::Dataplane;
+use swarm_proto::v1::DiskUse;
+
+use crate::address::{self, LocalAddress};
+
+/// Information about the host that a node runs on.
+#[async_trait::async_trait]
+pub trait Host: Send + Sync + 'static {
+    /// Lists the addresses at which other nodes may reach the host.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot list them.
+    fn addresses(&self) -> io::Result<Vec<LocalAddress>>;
+
+    /// Returns the source address of the route to `remote` (host:port), if known.
+    async fn source_for(&self, _remote: &str) -> Option<IpAddr> {
+        None
+    }
+
+    /// Returns the size and free space of the file system that holds a directory, if known.
+    fn disk_use(&self, _dir: &Path) -> Option<DiskUse> {
+        None
+    }
+
+    /// Returns the node description, which stays up to date as the host changes.
+    ///
+    /// # Errors
+    /// Fails if the host cannot be inspected.
+    async fn describe(
+        &self,
+        config: DescriptionConfig,
+        dataplane: Arc<dyn Dataplane>,
+    ) -> Result<HostDescription, DescriptionError>;
+}
+
+/// The host that this process runs on.
+#[derive(Clone, Copy, Debug)]
+pub struct SystemHost {
+    /// The feature level that the node reports to the managers.
+    pub feature_level: u32,
+}
+
+#[async_trait::async_trait]
+impl Host for SystemHost {
+    fn addresses(&self) -> io::Result<Vec<LocalAddress>> {
+        address::local_addresses()
+    }
+
+    async fn source_for(&self, remote: &str) -> Option<IpAddr> {
+        tokio::net::lookup_host(remote)
+            .await
+            .ok()?
+            .find_map(|remote| {
+                let any: IpAddr = if remote.is_ipv4() {
+                    Ipv4Addr::UNSPECIFIED.into()
+                } else {
+                    Ipv6Addr::UNSPECIFIED.into()
+                };
+                // Connecting a UDP socket sends nothing; it only looks up the route.
+                let socket = UdpSocket::bind((any, 0)).ok()?;
+                socket.connect(remote).ok()?;
+                Some(socket.local_addr().ok()?.ip())
+            })
+    }
+
+    fn disk_use(&self, dir: &Path) -> Option<DiskUse> {
+        let found = statvfs(dir).ok()?;
+        let unit = found.fragment_size();
+        Some(DiskUse {
+            path: dir.display().to_string(),
+            // Exclude the blocks reserved for root.
+            total_bytes: (found.blocks() - found.blocks_free() + found.blocks_available()) * unit,
+            free_bytes: found.blocks_available() * unit,
+        })
+    }
+
+    async fn describe(
+        &self,
+        config: DescriptionConfig,
+        dataplane: Arc<dyn Dataplane>,
+    ) -> Result<HostDescription, DescriptionError> {
+        HostDescription::start(
+            DescriptionConfig {
+                feature_level: Some(self.feature_level),
+                ..config
+            },
+            dataplane,
+        )
+        .await
+    }
+}

@@ -1,0 +1,311 @@
+//! `swarm recover --from-agents`: rebuilds a cluster that has lost all managers.
+//!
+//! One node becomes a manager and gathers inventories (`gather`), the other nodes upload theirs
+//! (`accept`), and the manager then starts a new epoch from them (`adopt`).
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use sha2::{Digest as _, Sha256};
+use swarm_identity::{Identity, JoinToken, fetch_root, request_with};
+use swarm_manager::adoption::{Adoption, Exclusions, self};
+use swarm_manager::ca::{InitParams, initial_transaction};
+use swarm_manager::clock::system_clock;
+use swarm_proto::v1::{AcceptRequest, AdoptRequest, Adopted, Holdings, InitRequest, IssueCertificateRequest, NodeAddresses, Recovered};
+use swarm_proto::v1::survivor_client::SurvivorClient;
+use swarm_store::{Consensus as _, State};
+use tonic::Status;
+
+use super::{Node, failed, not_in_swarm};
+use super::join::{first_response, with_port};
+use super::recovery::recovered;
+use crate::quorum_recovery;
+use crate::manager::{ManagerContext, StartMode};
+use crate::member::Membership;
+use crate::quorum_recovery::counts;
+
+/// Size limit for the findings in one error message, in bytes.
+const FINDINGS_SHOWN_MAX: usize = 2000;
+
+impl Node {
+    async fn is_gathering(&self) -> bool {
+        self.raft()
+            .await
+            .is_ok_and(|raft| raft.store().state().is_gathering())
+    }
+
+    /// Returns the inventory of a node that has lost all managers. A manager that is still
+    /// gathering has committed to nothing, so it may hand over to another one.
+    async fn holdings(&self, member: &Membership, is_gathering: bool) -> Result<Holdings, Status> {
+        if self.raft_dir.has_log() && !is_gathering {
+            return Err(Status::failed_precondition(
+                "this node is a manager and has the complete state: run `swarm recover`",
+            ));
+        }
+        if let Some(addr) = &member.agent.session().borrow().manager {
+            return Err(Status::failed_precondition(format!(
+                "this node is connected to the manager at {addr}: if it has no quorum, run `swarm recover` \
+                 there"
+            )));
+        }
+        member.agent.holdings().await.map_err(failed)
+    }
+
+    /// Starts gathering inventories, and returns the address and token that nodes need to accept
+    /// this manager. Idempotent.
+    pub(crate) async fn gather(&self, at: NodeAddresses) -> Result<Recovered, Status> {
+        if self.context().await.is_err() {
+            let NodeAddresses {
+                advertise_addr,
+                listen_addr,
+                data_path_addr,
+            } = at;
+            self.make_cluster(
+                InitRequest {
+                    advertise_addr,
+                    listen_addr,
+                    data_path_addr,
+                    ..InitRequest::default()
+                },
+                true,
+            )
+            .await?;
+        } else if !self.is_gathering().await {
+            self.gather_as_worker(at).await?;
+        }
+        let state = self.raft().await?.store().state();
+        Ok(recovered(&state, &state))
+    }
+
+    /// Turns this surviving worker into the gathering manager. It keeps its node ID and tasks.
+    async fn gather_as_worker(&self, at: NodeAddresses) -> Result<(), Status> {
+        let mut guard = self.lock().await;
+        let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
+        let holdings = self.holdings(member, false).await?;
+
+        if let Some(alive) = quorum_recovery::any_manager(&self.env.net, member.managers()).await {
+            return Err(Status::failed_precondition(format!(
+                "a manager still answers at {alive}: run `swarm recover` there, or stop it"
+            )));
+        }
+        let (mut settings, context) = (
+            self.with_addresses(&member.location.settings, at).await?,
+            member.context.clone(),
+        );
+        settings.approved_epoch = 0;
+        let params = InitParams {
+            node_id: member.identity.node_id(),
+            gathering: true,
+            ..self.founder_params(&settings)?
+        };
+        let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
+        let identity =
+            Identity::on(new.material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
+        if let Some(member) = guard.0.take() {
+            member.stop().await;
+        }
+        let started = async {
+            context
+                .inventories()
+                .put(&params.node_id, &holdings)
+                .await?;
+            let start_mode = StartMode::Bootstrap(Box::new(new.transaction));
+            *guard.0 = Some(
+                self.start(
+                    identity,
+                    context.data_key(),
+                    settings.clone(),
+                    Some(start_mode),
+                )
+                .await?,
+            );
+            settings.save(&self.env.data_dir)?;
+            // Do this last: until the certificate is replaced, the node restarts as a worker.
+            anyhow::Ok(self.keys.renew(new.material)?)
+        };
+        if let Err(error) = started.await {
+            self.restart(guard).await?;
+            return Err(failed(error));
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn accept(&self, request: AcceptRequest) -> Result<Adopted, Status> {
+        let token: JoinToken = request
+            .token
+            .parse()
+            .map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        let is_gathering = self.is_gathering().await;
+        let guard = self.lock().await;
+        let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
+        let holdings = self.holdings(member, is_gathering).await?;
+        let mut settings = member.stored.clone();
+        settings.remotes = vec![with_port(&request.remote)];
+        settings.approved_epoch = 0;
+        let (net, remotes) = (&self.env.net, &settings.remotes);
+        let root = first_response(remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
+        let certificate_request = IssueCertificateRequest {
+            token: request.token,
+            hostname: self.env.hostname.clone(),
+            former_node_id: member.identity.node_id().to_string(),
+            claim: Sha256::digest(member.identity.material().key_pem.as_bytes())
+                .to_vec()
+                .into(),
+            ..Default::default()
+        };
+        let material = match !is_gathering && token.matches_root(&member.identity.root_digest()) {
+            // The node already accepted this manager in an earlier attempt.
+            true => member.identity.material(),
+            false => {
+                first_response(remotes, |remote| {
+                    request_with(net, remote, &root, certificate_request.clone()).boxed()
+                })
+                .await?
+            }
+        };
+        let handed = [
+            ("task", holdings.tasks.len()),
+            ("network", holdings.networks.len()),
+            ("secret", holdings.secrets.len()),
+            ("config", holdings.configs.len()),
+        ];
+        let channel = Identity::on(material.clone(), Arc::clone(net))
+            .map_err(failed)?
+            .channel(&remotes[0])
+            .map_err(failed)?;
+        SurvivorClient::new(channel).hand_over(holdings).await?;
+        settings.save(&self.env.data_dir).map_err(failed)?;
+        self.keys.renew(material).map_err(failed)?;
+        if is_gathering {
+            member.context.inventories().remove();
+        }
+        self.restart(guard).await?;
+        Ok(Adopted {
+            objects: handed
+                .map(|(kind, count)| (kind.to_owned(), count as u64))
+                .into(),
+            ..Adopted::default()
+        })
+    }
+
+    pub(crate) async fn adopt(&self, request: AdoptRequest) -> Result<Adopted, Status> {
+        let state = self.raft().await?.store().state();
+        let context = self.context().await?;
+        let excluded = &Exclusions {
+            services: request.exclude_services,
+            nodes: request.exclude_nodes,
+        };
+        let (_, mut response) = adoption_of(&state, &context, excluded)?;
+        if request.dry_run {
+            *self.reviewed.lock() = findings(&response).collect();
+            return Ok(response);
+        }
+        if !request.force && (response.nodes.is_empty() || !response.missing.is_empty()) {
+            let who = if response.nodes.is_empty() {
+                "any node".to_owned()
+            } else {
+                response.missing.join(", ")
+            };
+            return Err(Status::failed_precondition(format!(
+                "this manager has not yet been accepted by {who}; use --force to finish without \
+                 adopting their tasks"
+            )));
+        }
+        self.require_review(&response)?;
+        let adopted = &mut response;
+        // Repeat the adoption after the manager has stopped: another node may have accepted since.
+        let source = |context: ManagerContext| async move {
+            let state;
+            (state, *adopted) = adoption_of(
+                &swarm_raft::salvage(&context.raft_config())
+                    .await
+                    .map_err(failed)?,
+                &context,
+                excluded,
+            )?;
+            self.require_review(adopted)?;
+            Ok(state)
+        };
+        self.restart_in_new_epoch(NodeAddresses::default(), source).await?;
+        context.inventories().remove();
+        self.reviewed.lock().clear();
+        Ok(response)
+    }
+
+    /// Fails with the findings, unless the operator has already been shown all of them.
+    fn require_review(&self, adopted: &Adopted) -> Result<(), Status> {
+        let mut reviewed = self.reviewed.lock();
+        let unseen: Vec<String> = findings(adopted)
+            .filter(|finding| !reviewed.contains(finding))
+            .collect();
+        if unseen.is_empty() {
+            return Ok(());
+        }
+        // gRPC errors travel in HTTP/2 headers, which hold only a few KiB.
+        let mut text =
+            "nothing was adopted: nodes reported privileged services or conflicting state".to_owned();
+        let mut shown = 0;
+        for finding in unseen
+            .iter()
+            .filter(|finding| finding.len() < FINDINGS_SHOWN_MAX)
+        {
+            if text.len() + finding.len() > FINDINGS_SHOWN_MAX {
+                break;
+            }
+            // Escape it: the client prints each line of this error, and workers control parts of
+            // it.
+            text = format!("{text}\n{}", swarm_text::escape(finding));
+            reviewed.insert(finding.clone());
+            shown += 1;
+        }
+        Err(Status::failed_precondition(format!(
+            "{text}\nShowing {shown} of {} findings; `swarm recover` lists all. Then repeat `swarm recover --finish`, with \
+             --exclude-service or --exclude-node for what you do not recognize",
+            unseen.len()
+        )))
+    }
+}
+
+/// Lists the findings that the operator must review before `--finish`.
+fn findings(adopted: &Adopted) -> impl Iterator<Item = String> {
+    let privileged = (adopted.privileged.iter()).map(|line| format!("Privileged: {line}"));
+    privileged.chain((adopted.disagreements.iter()).map(|line| format!("Disagreement: {line}")))
+}
+
+fn adoption_of(
+    gathering: &State,
+    context: &ManagerContext,
+    excluded: &Exclusions,
+) -> Result<(State, Adopted), Status> {
+    if !gathering.is_gathering() {
+        return Err(Status::failed_precondition(
+            "this swarm is not being recovered from its agents",
+        ));
+    }
+    let Adoption {
+        state,
+        lost,
+        missing,
+        privileged,
+        disagreements,
+        labels,
+    } = adoption::adopt(
+        gathering,
+        context.inventories().all(gathering).map_err(failed)?,
+        excluded,
+    )
+    .map_err(Status::invalid_argument)?;
+    let adopted = Adopted {
+        objects: counts(&state),
+        nodes: state
+            .nodes()
+            .map(|node| node.hostname().to_owned())
+            .collect(),
+        missing: missing.into_iter().collect(),
+        lost: lost.into_iter().collect(),
+        privileged: privileged.into_iter().collect(),
+        disagreements: disagreements.into_iter().collect(),
+        labels: labels.into_iter().collect(),
+    };
+    Ok((state, adopted))
+}

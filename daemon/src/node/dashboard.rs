@@ -1,0 +1,68 @@
+//! Starts and stops this node's dashboard.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+
+use swarm_dashboard::Dashboard;
+use swarm_proto::defaults::DASHBOARD_PORT;
+use swarm_proto::v1::OpenDashboardResponse;
+use tonic::Status;
+
+use super::{NOT_A_MEMBER, Node};
+
+impl Node {
+    /// Registers the dashboard that this node serves on request.
+    pub fn set_dashboard(&self, dashboard: &Arc<Dashboard>) {
+        // Set once, by `main`.
+        let _ = self.dashboard.set(Arc::downgrade(dashboard));
+    }
+
+    pub(super) fn dashboard(&self) -> Result<Arc<Dashboard>, Status> {
+        let dashboard = self.dashboard.get().and_then(Weak::upgrade);
+        dashboard.ok_or_else(|| Status::unavailable("this node has no dashboard"))
+    }
+
+    /// Starts the dashboard and returns a single-use login link.
+    ///
+    /// # Errors
+    /// Fails if this node is not a manager, or cannot listen on the address.
+    pub async fn open_dashboard(&self, listen: &str) -> Result<OpenDashboardResponse, Status> {
+        if !self.slot.is_open() {
+            return Err(Status::unavailable(self.slot.unavailable_reason()));
+        }
+        let listen = match listen {
+            "" => (self.dashboard()?.address().await)
+                .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], DASHBOARD_PORT))),
+            text => text.parse().map_err(|_| {
+                Status::invalid_argument(format!(
+                    "{text:?} is not an IP address with a port, such as 0.0.0.0:{DASHBOARD_PORT}"
+                ))
+            })?,
+        };
+        let host = match listen.ip() {
+            ip if ip.is_unspecified() => {
+                let member = self.member.read().await;
+                let member = member
+                    .as_ref()
+                    .ok_or_else(|| Status::unavailable(NOT_A_MEMBER))?;
+                member.location.settings.advertise_addr.ip().to_string()
+            }
+            ip => ip.to_string(),
+        };
+        let link = self.dashboard()?.open(listen, &host).await;
+        let link = link.map_err(Status::failed_precondition)?;
+        Ok(OpenDashboardResponse {
+            url: link.url,
+            fingerprint: link.fingerprint,
+        })
+    }
+
+    /// Stops the dashboard.
+    ///
+    /// # Errors
+    /// Fails if the change cannot be persisted, in which case a restart reopens the dashboard.
+    pub async fn close_dashboard(&self) -> Result<(), Status> {
+        let closed = self.dashboard()?.close().await;
+        closed.map_err(Status::internal)
+    }
+}

@@ -1,0 +1,289 @@
+//! `swarm init` and `swarm join`: the operations that make this node a member of a swarm.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use swarm_agent::session::SessionState;
+use swarm_identity::{DataKey, Identity, JoinError, JoinToken, Stored, fetch_root, request_certificate};
+use swarm_manager::ca::initial_transaction;
+use swarm_manager::clock::system_clock;
+use swarm_proto::errors::chain;
+use swarm_proto::v1::{InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeRole};
+use tonic::Status;
+
+use super::{Node, NodeGuard, failed, is_disconnected};
+use crate::{init, quorum_recovery};
+use crate::manager::StartMode;
+use crate::member::Membership;
+use crate::raft_dir::Reason;
+use crate::router::NOT_IN_A_SWARM;
+use crate::settings::Settings;
+
+impl Node {
+    /// Creates a new swarm with this node as its manager.
+    ///
+    /// # Errors
+    /// Fails without changes if the node is already in a swarm or a value is invalid.
+    pub async fn init(&self, request: InitRequest) -> Result<InitResponse, Status> {
+        self.make_cluster(request, false).await
+    }
+
+    /// Creates a cluster. With `gathering`, it waits for the inventories of a lost cluster's nodes.
+    pub(super) async fn make_cluster(
+        &self,
+        request: InitRequest,
+        gathering: bool,
+    ) -> Result<InitResponse, Status> {
+        let mut member = self.member.write().await;
+        self.check_not_in_swarm(member.as_ref())?;
+        let settings = self.settings(
+            &request.advertise_addr,
+            &request.listen_addr,
+            &request.data_path_addr,
+            Vec::new(),
+            None,
+        )?;
+        let mut params = init::params(
+            &request,
+            &self.env.hostname,
+            settings.advertise_addr.to_string(),
+        )
+        .map_err(Status::invalid_argument)?;
+        params.gathering = gathering;
+        let new = initial_transaction(&params, system_clock()()).map_err(failed)?;
+        let data_key = DataKey::random();
+        let identity =
+            Identity::on(new.material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
+        let response = InitResponse {
+            node_id: identity.node_id().to_string(),
+            tokens: Some(new.tokens),
+            advertise_addr: settings.advertise_addr.to_string(),
+        };
+        let stored = Stored {
+            material: new.material,
+            data_key: data_key.clone(),
+        };
+        self.keys.seal_with(params.unlock_key).map_err(failed)?;
+        let begin = StartMode::Bootstrap(Box::new(new.transaction));
+        *member = Some(
+            self.enter(identity, stored, settings, Some(begin))
+                .await
+                .map_err(failed)?,
+        );
+        Ok(response)
+    }
+
+    /// Joins a swarm, or points a member that has lost its managers to their new addresses.
+    ///
+    /// # Errors
+    /// Fails without changes if the node is already in a swarm, a value is invalid, or the
+    /// managers reject the request.
+    pub async fn join(&self, request: JoinClusterRequest) -> Result<JoinClusterResponse, Status> {
+        let NodeGuard(mut member) = self.lock().await;
+        let token: JoinToken = request
+            .token
+            .parse()
+            .map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        let remotes: Vec<String> = request.remotes.iter().map(|r| with_port(r)).collect();
+        let lost = match member
+            .as_ref()
+            .filter(|member| token.matches_root(&member.identity.root_digest()))
+        {
+            Some(member) if is_cut_off(&member.agent.session().borrow()) => true,
+            Some(member) => is_left_behind(member, &remotes).await,
+            None => false,
+        };
+        if !lost {
+            self.check_not_in_swarm(member.as_ref())?;
+        }
+        if request.remotes.is_empty() {
+            return Err(Status::invalid_argument(
+                "at least one manager address (host:port) is required",
+            ));
+        }
+        let net = &self.env.net;
+        if member.is_some() {
+            first_response(&remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
+        }
+        // An existing member keeps its identity and only learns the new manager addresses.
+        if let Some(current) = &*member {
+            let mut response = JoinClusterResponse {
+                node_id: current.identity.node_id().to_string(),
+                role: current.identity.role().into(),
+            };
+            let mut settings = current.stored.clone();
+            let is_expired = (current.identity.validity()).expired(std::time::SystemTime::now());
+            match epoch_at(current, &remotes).await {
+                Ok(epoch) => settings.approved_epoch = epoch,
+                // The node cannot query the epoch until it has renewed its certificate.
+                Err(_) if is_expired => {}
+                Err(status) => return Err(status),
+            }
+            // Managers of an earlier epoch return as workers.
+            let own_epoch = (current.agent.session().borrow().info.as_ref()).map(|info| info.epoch);
+            if own_epoch.is_some_and(|own| own < settings.approved_epoch) {
+                response.set_role(NodeRole::Worker);
+            }
+            settings.remotes = remotes;
+            settings.save(&self.env.data_dir).map_err(failed)?;
+            return self.restart(NodeGuard(member)).await.map(|()| response);
+        }
+        // As Docker does, default to the source address of the route to the manager.
+        let source = match request.advertise_addr.is_empty() {
+            true => self.env.host.source_for(&remotes[0]).await,
+            false => None,
+        };
+        let mut settings = self.settings(
+            &request.advertise_addr,
+            &request.listen_addr,
+            &request.data_path_addr,
+            remotes.clone(),
+            source,
+        )?;
+        let hostname = &self.env.hostname;
+        let availability = request.availability();
+        let certificate = |remote| {
+            let token = &token;
+            async move {
+                let root = fetch_root(net, remote, token).await?;
+                request_certificate(net, remote, &root, token, availability, hostname).await
+            }
+            .boxed()
+        };
+        let material = first_response(&remotes, certificate).await?;
+        let identity = Identity::on(material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
+        settings.remotes = remotes.clone();
+        let role = identity.role();
+        let stored = Stored {
+            material,
+            data_key: DataKey::random(),
+        };
+        let begin = (role == NodeRole::Manager).then_some(StartMode::Join(remotes));
+        let node_id = identity.node_id().to_string();
+        *member = Some(
+            self.enter(identity, stored, settings, begin)
+                .await
+                .map_err(failed)?,
+        );
+        Ok(JoinClusterResponse {
+            node_id,
+            role: role.into(),
+        })
+    }
+
+    /// Saves the identity and settings, then starts the components. Undoes both on failure.
+    pub(super) async fn enter(
+        &self,
+        identity: Arc<Identity>,
+        stored: Stored,
+        settings: Settings,
+        start_mode: Option<StartMode>,
+    ) -> anyhow::Result<Membership> {
+        let made = async {
+            std::fs::create_dir_all(&self.env.data_dir)
+                .with_context(|| format!("creating {}", self.env.data_dir.display()))?;
+            self.keys.save(&stored)?;
+            settings.save(&self.env.data_dir)?;
+            self.start(identity, stored.data_key.clone(), settings, start_mode)
+                .await
+        };
+        match made.await {
+            Ok(member) => Ok(member),
+            Err(error) => {
+                self.slot.close(NOT_IN_A_SWARM);
+                self.forget(Reason::FailedStart)
+                    .await
+                    .with_context(|| format!("rolling back after this error: {error:#}"))?;
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Tries the managers in order and returns the response of the first reachable one.
+pub(super) async fn first_response<'a, T>(
+    remotes: &'a [String],
+    request: impl Fn(&'a str) -> BoxFuture<'a, Result<T, JoinError>>,
+) -> Result<T, Status> {
+    let mut last = None;
+    for remote in remotes {
+        match request(remote).await {
+            Ok(response) => return Ok(response),
+            Err(error) if error.retryable() => last = Some(unreachable_message(remote, &error)),
+            Err(error) => return Err(Status::failed_precondition(chain(&error))),
+        }
+    }
+    Err(Status::unavailable(
+        last.unwrap_or_else(|| "no manager to join".to_owned()),
+    ))
+}
+
+/// Appends the default API port if `remote` has no port.
+pub(super) fn with_port(remote: &str) -> String {
+    if remote.parse::<std::net::SocketAddr>().is_ok() {
+        return remote.to_owned();
+    }
+    match remote.parse::<std::net::IpAddr>() {
+        Ok(addr) => std::net::SocketAddr::new(addr, swarm_proto::defaults::API_PORT).to_string(),
+        Err(_) if remote.contains(':') => remote.to_owned(),
+        Err(_) => format!("{remote}:{}", swarm_proto::defaults::API_PORT),
+    }
+}
+
+/// Returns whether the agent is disconnected, or its manager cannot reach a leader.
+fn is_cut_off(session: &SessionState) -> bool {
+    is_disconnected(session) || (session.manager.is_some() && !session.is_heard())
+}
+
+/// Describes a failed connection to a manager, with a hint at the likely causes.
+fn unreachable_message(remote: &str, error: &JoinError) -> String {
+    let port = remote.rsplit_once(':').map_or(remote, |(_, port)| port);
+    format!(
+        "{}; is that a manager of the swarm, and does its firewall allow this node to connect to TCP port \
+         {port}?",
+        chain(error)
+    )
+}
+
+/// Returns the epoch of the first of `remotes` that responds.
+async fn epoch_at(member: &Membership, remotes: &[String]) -> Result<u64, Status> {
+    let mut errors = Vec::new();
+    for remote in remotes {
+        let replica = quorum_recovery::query_replica(&member.identity, remote.clone()).await;
+        if replica.error.is_empty() {
+            return Ok(replica.epoch);
+        }
+        errors.push(format!("{remote}: {}", replica.error));
+    }
+    Err(Status::unavailable(format!(
+        "no manager reported its epoch, so nothing was changed; try again ({})",
+        errors.join("; ")
+    )))
+}
+
+/// Returns whether the first of `remotes` is in a later epoch than this node's current manager.
+async fn is_left_behind(member: &Membership, remotes: &[String]) -> bool {
+    let present = member.agent.session().borrow().manager.clone();
+    let (Some(present), Some(remote)) = (present, remotes.first()) else {
+        return false;
+    };
+    let ask = |addr| quorum_recovery::query_replica(&member.identity, addr);
+    let (present, remote) = tokio::join!(ask(present), ask(remote.clone()));
+    present.error.is_empty() && remote.epoch > present.epoch
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_remote_without_a_port_gets_the_default_one() {
+        assert_eq!(with_port("10.0.0.1"), "10.0.0.1:2377");
+        assert_eq!(with_port("10.0.0.1:99"), "10.0.0.1:99");
+        assert_eq!(with_port("manager"), "manager:2377");
+        assert_eq!(with_port("manager:99"), "manager:99");
+        assert_eq!(with_port("::1"), "[::1]:2377");
+    }
+}

@@ -1,0 +1,140 @@
+//! `swarm leave`: ends the membership and removes the swarm's containers, networks and keys.
+
+use anyhow::Context as _;
+use swarm_agent::owner::Owner;
+use swarm_agent::runtime::RuntimeError;
+use swarm_proto::v1::{LeaveClusterResponse, NodeRole};
+use tonic::Status;
+
+use super::{Node, failed, not_in_swarm};
+use crate::raft_dir::Reason;
+use crate::router::NOT_IN_A_SWARM;
+use crate::settings::Settings;
+use crate::timing::CLEANUP_TIMEOUT;
+
+const LEAVING_LAST: &str = "You are attempting to leave the swarm on a node that is participating \
+                            as a manager. Removing the last manager erases all current state of \
+                            the swarm. Use `--force` to ignore this message.";
+const LEAVING_LOCKED: &str = "Swarm is encrypted and locked. Please unlock it first or use \
+                              `--force` to ignore this message.";
+const LEAVING_MANAGER: &str = "You are attempting to leave the swarm on a node that is \
+                               participating as a manager. Demote it first with \"swarm node \
+                               demote\" on another manager. Use `--force` to leave anyway.";
+
+impl Node {
+    /// Leaves the swarm: stops the node's tasks and removes its networks and identity.
+    ///
+    /// # Errors
+    /// Fails if the node is not in a swarm, or is a manager and `force` is not set.
+    pub async fn leave(&self, force: bool) -> Result<LeaveClusterResponse, Status> {
+        let mut slot = self.member.write().await;
+        match (slot.is_some(), self.is_locked()) {
+            (false, false) => return Err(not_in_swarm()),
+            (false, true) if !force => return Err(Status::failed_precondition(LEAVING_LOCKED)),
+            _ => {}
+        }
+        if !force
+            && let Some(member) = &*slot
+            && member.identity.role() == NodeRole::Manager
+        {
+            // A manager that is not running could also be the last one.
+            let others = member.with_manager(|manager| manager.voters() > 1);
+            return Err(Status::failed_precondition(match others {
+                Some(true) => LEAVING_MANAGER,
+                Some(false) | None => LEAVING_LAST,
+            }));
+        }
+        // Persist this first, so that no later failure can restore the membership.
+        Settings::leave(&self.env.data_dir).map_err(failed)?;
+        if let Some(mut member) = slot.take() {
+            member.leave().await;
+            member.stop().await;
+        }
+        self.slot.close(NOT_IN_A_SWARM);
+        // Dashboard logins must not carry over to the next swarm.
+        let served = match self.dashboard() {
+            Ok(dashboard) => dashboard.close().await.err(),
+            Err(_) => None,
+        };
+        let forgotten = self
+            .forget(Reason::Left)
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
+        let uncleaned = self.clean().await;
+        let warning = served.into_iter().chain(forgotten).chain(uncleaned);
+        let warning: Vec<String> = warning.collect();
+        let warning = warning.join("; ");
+        if !warning.is_empty() {
+            tracing::warn!("{warning}");
+        }
+        Ok(LeaveClusterResponse { warning })
+    }
+
+    /// Removes the containers and networks of a swarm that this node has left. Standalone
+    /// containers remain. Returns a warning on failure; the next start retries.
+    pub(super) async fn clean(&self) -> Option<String> {
+        if !Settings::needs_cleanup(&self.env.data_dir) {
+            return None;
+        }
+        let mut errors = Vec::new();
+        if let Some(own) = &self.env.containers {
+            match tokio::time::timeout(CLEANUP_TIMEOUT, own.leave_swarm()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => errors.push(error.to_string()),
+                Err(_) => errors.push(format!(
+                    "disconnecting containers from swarm networks timed out after \
+                     {CLEANUP_TIMEOUT:?}"
+                )),
+            }
+        }
+        let containers = async {
+            for container in self.env.runtime.list().await? {
+                if !matches!(container.owner, Owner::Container(_)) {
+                    self.env.runtime.remove(&container.owner).await?;
+                    if let Some(own) = &self.env.containers {
+                        own.release_volumes(&container.owner).await;
+                    }
+                }
+            }
+            Ok::<_, RuntimeError>(())
+        };
+        match tokio::time::timeout(CLEANUP_TIMEOUT, containers).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => errors.push(error.to_string()),
+            Err(_) => errors.push(format!("removing containers timed out after {CLEANUP_TIMEOUT:?}")),
+        }
+        match tokio::time::timeout(CLEANUP_TIMEOUT, self.env.dataplane.teardown()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => errors.push(error.to_string()),
+            Err(_) => errors.push(format!("removing networks timed out after {CLEANUP_TIMEOUT:?}")),
+        }
+        if errors.is_empty()
+            && let Err(error) = Settings::mark_cleaned(&self.env.data_dir)
+        {
+            errors.push(error.to_string());
+        }
+        (!errors.is_empty()).then(|| {
+            format!(
+                "containers or networks of the swarm are still on this node, and will be removed \
+                 when swarmd starts again: {}",
+                errors.join("; ")
+            )
+        })
+    }
+
+    /// Deletes the node's membership state. Images and kept logs remain.
+    pub(super) async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
+        // Remove the settings first: without them the node does not resume.
+        Settings::remove(&self.env.data_dir)?;
+        // Retire the log before wiping the keys, because a kept log needs a copy of them.
+        self.raft_dir.retire(reason).await?;
+        self.keys.wipe()?;
+        let agent_dir = self.env.data_dir.join("agent");
+        if self.env.disk.exists(&agent_dir) {
+            (self.env.disk.remove_dir(&agent_dir))
+                .with_context(|| format!("removing {}", agent_dir.display()))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! Restores a cluster from a backup, with this node as its only manager.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use swarm_identity::{DataKey, Identity, PeerIdentity, Stored, UnlockKey};
+use swarm_manager::ca::{certify_self, first_node};
+use swarm_proto::v1::{NodeRole, NodeState, Recovered, RestoreRequest, self};
+use swarm_store::State;
+use tonic::Status;
+
+use super::{Node, failed};
+use super::recovery::{begin_epoch, cluster_of, credential_warnings, recovered};
+use crate::quorum_recovery;
+use crate::manager::StartMode;
+
+impl Node {
+    /// Creates a cluster from `before`, the state in a backup, with this node as its only manager.
+    pub(crate) async fn restore(
+        &self,
+        before: State,
+        request: RestoreRequest,
+    ) -> Result<Recovered, Status> {
+        let mut member = self.member.write().await;
+        self.check_not_in_swarm(member.as_ref())?;
+        let settings = self.settings_for(&request.addresses.unwrap_or_default(), Vec::new())?;
+        let params = self.founder_params(&settings)?;
+        // This host replaces the node with the same hostname, and inherits its labels and volumes.
+        // If several live nodes have that name, it replaces only one, preferably a manager.
+        let is_down = |node: &v1::Node| {
+            (node.status.as_ref()).is_some_and(|status| status.state() == NodeState::Down)
+        };
+        let replaced = before
+            .nodes()
+            .filter(|node| node.hostname() == self.env.hostname)
+            .min_by_key(|node| (node.role() != NodeRole::Manager, is_down(node)));
+        let is_replaced = |node: &v1::Node| {
+            node.hostname() == self.env.hostname
+                && (is_down(node) || replaced.is_some_and(|replaced| replaced.id == node.id))
+        };
+        let mut founder = first_node(&params);
+        founder.spec = replaced.and_then(|node| node.spec.clone()).or(founder.spec);
+        let state = begin_epoch(&before, &founder, &params.advertise_addr, |node| {
+            request.forget_nodes || is_replaced(node)
+        })?;
+        let cluster = cluster_of(&state)?;
+        let subject = PeerIdentity {
+            node_id: params.node_id,
+            role: NodeRole::Manager,
+            cluster_id: (&cluster.id).into(),
+            as_of: state.index(),
+        };
+        let material = certify_self(cluster, &subject, SystemTime::now())?;
+        let identity = Identity::on(material.clone(), Arc::clone(&self.env.net)).map_err(failed)?;
+        let managers = before
+            .nodes()
+            .filter(|_| !request.force)
+            .filter_map(|node| Some(node.manager_status.as_ref()?.addr.clone()));
+        if let Some(alive) = quorum_recovery::any_manager(&self.env.net, managers.collect()).await {
+            return Err(Status::failed_precondition(format!(
+                "a manager still answers at {alive}, and may have newer state than the backup: \
+                 join it, or run `swarm recover` there (use --force to restore anyway)",
+            )));
+        }
+        self.keys
+            .seal_with(UnlockKey::parse(&cluster.unlock_key))
+            .map_err(failed)?;
+        let (response, stored) = (
+            Recovered {
+                warnings: credential_warnings(cluster, "the backup"),
+                ..recovered(&before, &state)
+            },
+            Stored {
+                material,
+                data_key: DataKey::random(),
+            },
+        );
+        *member = Some(
+            self.enter(
+                identity,
+                stored,
+                settings,
+                Some(StartMode::Epoch(Box::new(state))),
+            )
+            .await
+            .map_err(failed)?,
+        );
+        Ok(response)
+    }
+}
