@@ -1,4 +1,4 @@
-//! Reads the arguments as Docker's command line does, where `clap` would be stricter. Pure.
+//! Parses the command line as the `docker` CLI does, which is more lenient than `clap`. Pure.
 
 use std::ffi::OsString;
 
@@ -8,12 +8,12 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 
 use crate::Cli;
 
-/// What `run` takes and services do not.
+/// The hint for `-v` and `--volume`, which `run` accepts and services do not.
 const MOUNT: &str =
-    "a service takes --mount type=bind,source=/on/the/host,target=/in/the/container";
+    "for a service, use --mount type=bind,source=/on/the/host,target=/in/the/container";
 
-/// What other commands of Docker's call it, and what services do.
-const OTHERWISE: [(&str, &str); 9] = [
+/// Flags of `docker run`, each with the equivalent service flag.
+const SERVICE_EQUIVALENTS: [(&str, &str); 9] = [
     ("--add-host", "--host"),
     ("--cpus", "--limit-cpu"),
     ("--group-add", "--group"),
@@ -25,22 +25,22 @@ const OTHERWISE: [(&str, &str); 9] = [
     ("--stop-timeout", "--stop-grace-period"),
 ];
 
-/// Commands of Docker's that are called otherwise here, and what to do.
+/// Docker commands that have other names here, each with a hint.
 const COMMANDS: [(&str, &str); 2] = [
     (
         "swarm container",
-        "its verbs are `swarm`'s own: `swarm run`, `swarm ps`, `swarm rm` …",
+        "use the top-level commands: `swarm run`, `swarm ps`, `swarm rm` …",
     ),
     (
         "swarm image",
-        "its verbs are `swarm`'s own: `swarm images`, `swarm pull`, `swarm rmi` …",
+        "use the top-level commands: `swarm images`, `swarm pull`, `swarm rmi` …",
     ),
 ];
 
-/// Reads a whole command line, the program's name first.
+/// Parses a whole command line, starting with the program name.
 ///
-/// The next word is the value of a flag that takes one, whatever it looks like; of a flag that is
-/// given twice the last counts; flags that are on or off may say so (`--force=true`).
+/// A flag that takes a value consumes the next word, even if it starts with a hyphen. If a flag is
+/// repeated, the last value wins. Boolean flags accept an explicit value (`--force=true`).
 pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().collect();
     let plain = adapted(Cli::command(), &next_word_is_the_value);
@@ -48,8 +48,8 @@ pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Err
         if error.kind() != ErrorKind::TooManyValues {
             return Err(error);
         }
-        // Not at once: the help would show a value for each of these flags.
-        let adapt = |arg| may_say_so(next_word_is_the_value(arg));
+        // Only as a fallback: otherwise the help would show a value for every boolean flag.
+        let adapt = |arg| allow_explicit_bool(next_word_is_the_value(arg));
         adapted(Cli::command(), &adapt).try_get_matches_from(&words)
     })?;
     Cli::from_arg_matches(&matches)
@@ -76,7 +76,7 @@ fn next_word_is_the_value(arg: Arg) -> Arg {
     }
 }
 
-fn may_say_so(arg: Arg) -> Arg {
+fn allow_explicit_bool(arg: Arg) -> Arg {
     match arg.get_action() {
         ArgAction::SetTrue => arg
             .action(ArgAction::Set)
@@ -89,7 +89,7 @@ fn may_say_so(arg: Arg) -> Arg {
     }
 }
 
-/// What is wrong with the arguments, in one sentence, and where more is said.
+/// Formats a parse error as one sentence, followed by the usage or a pointer to `--help`.
 pub fn usage(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let mut parts = text.trim_end().split("\n\n");
@@ -119,7 +119,7 @@ pub fn usage(error: &clap::Error) -> String {
         (ErrorKind::WrongNumberOfValues | ErrorKind::TooFewValues, _) => {
             format!("{} needs more arguments", path.join(" "))
         }
-        // What is missing, each on a line.
+        // clap lists missing arguments one per line; join them.
         _ => what
             .split_whitespace()
             .collect::<Vec<_>>()
@@ -142,7 +142,7 @@ fn unknown_command(command: &str) -> String {
     }
 }
 
-/// `similar`: a flag that is written nearly like that.
+/// Formats the error for an unknown flag. `similar` is the spelling that clap suggests.
 fn unknown_flag(flag: &str, path: &[&str], similar: Option<String>) -> String {
     let mut command = &Cli::command();
     for name in path.iter().skip(1) {
@@ -152,7 +152,7 @@ fn unknown_flag(flag: &str, path: &[&str], similar: Option<String>) -> String {
         let name = flag.strip_prefix("--");
         name.is_some() && command.get_arguments().any(|arg| arg.get_long() == name)
     };
-    let renamed = OTHERWISE.iter().find(|(theirs, _)| *theirs == flag);
+    let renamed = SERVICE_EQUIVALENTS.iter().find(|(theirs, _)| *theirs == flag);
     let renamed = renamed.map(|(_, ours)| (*ours).to_owned());
     let meant = [
         renamed,

@@ -7,10 +7,10 @@ use serde_json::Value;
 use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
-/// Docker Hub, as its clients have always written it.
+/// The key under which Docker clients store the credentials for Docker Hub.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// The credentials for the registry of an image, if the user has logged in there.
+/// Returns the credentials for an image's registry, if the user has logged in to it.
 pub fn for_image(image: &str) -> Option<RegistryAuth> {
     let directory = match std::env::var_os("DOCKER_CONFIG") {
         Some(directory) => PathBuf::from(directory),
@@ -83,7 +83,7 @@ mod tests {
         let of = |image: &str| find(&config, image);
         assert_eq!(of("nginx").unwrap().username, "hub");
         assert_eq!(of("library/nginx:1").unwrap().password, "secret");
-        // Also for those who write the Hub's name.
+        // Also when the reference names Docker Hub explicitly.
         assert_eq!(of("docker.io/library/nginx").unwrap().username, "hub");
         let own = of("registry.example:5000/a/b:tag").unwrap();
         assert_eq!(

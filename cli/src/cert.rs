@@ -1,4 +1,4 @@
-//! `swarm cert …`: people's certificates for Docker's API over TLS.
+//! `swarm cert …`: client certificates for the Docker API over TLS.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -25,10 +25,10 @@ const COLUMNS: Columns = &[
     ("Fingerprint", "FINGERPRINT"),
 ];
 
-/// Characters of a fingerprint that a table shows.
+/// Number of fingerprint characters shown in a table.
 const FINGERPRINT_SHOWN: usize = 16;
 
-/// Manage the certificates with which people use the docker command over TLS
+/// Manage client certificates for remote access over TLS
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Create(Create),
@@ -37,26 +37,26 @@ pub enum Command {
     Revoke(Revoke),
 }
 
-/// Create a certificate: a directory with ca.pem, cert.pem and key.pem, for DOCKER_CERT_PATH
+/// Create a client certificate and write ca.pem, cert.pem and key.pem for DOCKER_CERT_PATH
 #[derive(clap::Args, Clone, Debug)]
 pub struct Create {
-    /// How long it is valid (e.g. "720h"; default one year)
+    /// Validity period (e.g. "720h"; default one year)
     #[arg(long, value_parser = human::parse_duration)]
     expiry: Option<Duration>,
-    /// The directory, which must not have a key yet (default: one called like NAME, here)
+    /// Output directory; must not contain a key (default "./NAME")
     #[arg(short, long)]
     out: Option<PathBuf>,
-    /// What its holder may do ("read", "deploy", "admin")
+    /// Role of the user ("read", "deploy", "admin")
     #[arg(long, default_value = "admin", value_parser = role)]
     role: PersonRole,
-    /// Only services, networks, secrets and configs with this label ("key=value")
+    /// Limit access to services, networks, secrets and configs with this label ("key=value")
     #[arg(long, visible_alias = "label", value_parser = limit)]
     limit: Vec<(String, String)>,
-    /// Whose it is
+    /// User name
     name: String,
 }
 
-/// List the certificates
+/// List client certificates
 #[derive(clap::Args, Clone, Debug)]
 pub struct Ls {
     /// Don't truncate output
@@ -66,10 +66,10 @@ pub struct Ls {
     format: Format,
 }
 
-/// Revoke certificates: every node refuses them from now on, also on open connections
+/// Revoke client certificates on all nodes, including for open connections
 #[derive(clap::Args, Clone, Debug)]
 pub struct Revoke {
-    /// Whose they are
+    /// User names
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 }
@@ -86,7 +86,7 @@ fn limit(text: &str) -> std::result::Result<(String, String), &'static str> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Create(flags) => create(flags, daemon).await,
@@ -107,11 +107,11 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
 
 async fn create(flags: Create, daemon: &Daemon) -> Result {
     if flags.out.is_none() && flags.name.contains('/') {
-        return Err(format!("invalid name {:?}: it has a slash", flags.name).into());
+        return Err(format!("invalid name {:?}: it must not contain a slash", flags.name).into());
     }
     let directory = flags.out.unwrap_or_else(|| PathBuf::from(&flags.name));
     let about = |error: io::Error| format!("cannot write to {}: {error}", directory.display());
-    // First of all: a key that is lost is no use to anybody.
+    // Check the directory first: a key that cannot be saved is lost.
     let made = !directory.exists();
     DirBuilder::new()
         .recursive(true)
@@ -125,7 +125,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
     };
     if directory.join("key.pem").exists() {
         return Err(format!(
-            "{} has a key already: choose another directory with --out",
+            "{} already contains a key: choose another directory with --out",
             directory.display()
         )
         .into());
@@ -142,26 +142,26 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
         }),
         expiry: expiry.map_err(|error| format!("invalid expiry: {error}"))?,
     };
-    let answer = match daemon.control().create_client_certificate(request).await {
-        Ok(answer) => answer.into_inner(),
+    let response = match daemon.control().create_client_certificate(request).await {
+        Ok(response) => response.into_inner(),
         Err(status) => {
             undo();
             return Err(status.into());
         }
     };
     for (name, text, mode) in [
-        ("ca.pem", &answer.ca_pem, 0o644),
-        ("cert.pem", &answer.cert_pem, 0o644),
-        ("key.pem", &answer.key_pem, 0o600),
+        ("ca.pem", &response.ca_pem, 0o644),
+        ("cert.pem", &response.cert_pem, 0o644),
+        ("key.pem", &response.key_pem, 0o600),
     ] {
         write(&directory.join(name), text, mode).map_err(about)?;
     }
-    let certificate = answer.certificate.unwrap_or_default();
+    let certificate = response.certificate.unwrap_or_default();
     let until = human::rfc3339(certificate.expires_at.as_ref());
     let absolute = std::path::absolute(&directory).unwrap_or(directory.clone());
     output::lines([
         format!(
-            "{} may use Docker's API until {until}. With the directory {} on another machine:",
+            "Certificate for {} created, valid until {until}. To use it, copy {} to the client and run:",
             flags.name,
             directory.display()
         )
@@ -176,7 +176,7 @@ async fn create(flags: Create, daemon: &Daemon) -> Result {
     ])
 }
 
-/// Writes a new file that nobody else reads before it has its mode.
+/// Writes a file that has `mode` from its creation on, so a key is never world-readable.
 fn write(path: &Path, text: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
@@ -196,7 +196,7 @@ async fn ls(flags: &Ls, daemon: &Daemon) -> Result {
     list::show(&flags.format, COLUMNS, &rows)
 }
 
-fn row(one: &ClientCertificate, whole: bool) -> Row {
+fn row(one: &ClientCertificate, no_trunc: bool) -> Row {
     let now = human::now();
     let end = one
         .expires_at
@@ -212,11 +212,11 @@ fn row(one: &ClientCertificate, whole: bool) -> Row {
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect();
-    if !whole {
+    if !no_trunc {
         fingerprint.truncate(FINGERPRINT_SHOWN);
     }
     Row::new([
-        // What `--quiet` shows.
+        // Printed by `--quiet`.
         ("ID", one.name.clone()),
         ("Name", one.name.clone()),
         ("Role", one.rights.clone().unwrap_or_default().to_string()),

@@ -1,4 +1,4 @@
-//! `swarm init | join | join-token | leave | info | cluster update | ca | unlock | unlock-key | upgrade | rebalance`
+//! Commands for swarm membership and swarm-wide settings, from `swarm init` to `swarm upgrade`.
 
 pub mod ca;
 pub mod info;
@@ -11,7 +11,7 @@ pub mod rebalance;
 pub mod update;
 pub mod upgrade;
 
-/// Settings of the whole swarm.
+/// Manage the settings of the swarm
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Update(update::Update),

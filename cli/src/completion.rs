@@ -1,4 +1,5 @@
-//! `swarm completion`: shells complete commands, flags, and the names of what there is now.
+//! `swarm completion` and `swarm man`: shell completion of commands, flags and object names, and
+//! manual pages.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -16,39 +17,39 @@ use swarm_proto::v1::{
 
 use crate::Cli;
 use crate::daemon::Daemon;
-use crate::engine::Call;
+use crate::engine::ApiRequest;
 use crate::engine::Target;
 use crate::failure::{Failure, Result};
 use crate::output::{self, Text};
 
-/// Somebody waits for the next letter.
-const PATIENCE: Duration = Duration::from_millis(700);
-/// The variable by which shells ask.
-const ASKED: &str = "COMPLETE";
+/// Timeout for looking up names. It is short because the user is typing.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(700);
+/// The environment variable that a shell sets to request completions.
+const COMPLETE_VAR: &str = "COMPLETE";
 
-/// Print what a shell needs to complete the commands of swarm: source <(swarm completion bash)
+/// Generate the autocompletion script for a shell: source <(swarm completion bash)
 #[derive(clap::Args, Debug)]
 pub struct Completion {
-    /// The shell
+    /// Shell to generate the script for
     #[arg(value_parser = ["bash", "zsh", "fish", "elvish", "powershell"])]
     shell: String,
 }
 
-/// Prints it.
+/// Prints the completion script.
 pub fn run(flags: &Completion) -> Result {
     let failed =
-        |error: std::io::Error| Failure::Plain(format!("cannot start swarm again: {error}"));
+        |error: std::io::Error| Failure::Plain(format!("cannot run swarm to generate the completion script: {error}"));
     let own = std::env::current_exe().map_err(failed)?;
-    let said = Process::new(own)
-        .env(ASKED, &flags.shell)
+    let script = Process::new(own)
+        .env(COMPLETE_VAR, &flags.shell)
         .output()
         .map_err(failed)?;
-    output::print(&Text::document(&String::from_utf8_lossy(&said.stdout)))
+    output::print(&Text::document(&String::from_utf8_lossy(&script.stdout)))
 }
 
-/// Answers a shell and ends the process, if it is a shell that asks.
-pub fn answer() {
-    if std::env::var_os(ASKED).is_some() {
+/// Prints completions and exits, if the process was started by a shell's completion script.
+pub fn complete_if_requested() {
+    if std::env::var_os(COMPLETE_VAR).is_some() {
         CompleteEnv::with_factory(command)
             .bin("swarm")
             .completer("swarm")
@@ -56,9 +57,9 @@ pub fn answer() {
     }
 }
 
-/// Kinds of things that have names.
+/// The kind of object that an argument names.
 #[derive(Clone, Copy, Debug)]
-enum Named {
+enum NameKind {
     Service,
     Node,
     Network,
@@ -68,16 +69,16 @@ enum Named {
     Any,
 }
 
-/// By what arguments are called in all commands.
-fn named(argument: &str) -> Option<Named> {
+/// Maps a clap argument ID to the kind of object that it names, in any command.
+fn name_kind(argument: &str) -> Option<NameKind> {
     Some(match argument {
-        "service" | "services" | "place" => Named::Service,
-        "node" | "nodes" | "down" => Named::Node,
-        "network" | "networks" => Named::Network,
-        "container" | "containers" | "task" => Named::Container,
-        "volume" | "volumes" => Named::Volume,
-        "file" | "files" | "secret" | "config" => Named::File,
-        "what" => Named::Any,
+        "service" | "services" => NameKind::Service,
+        "node" | "nodes" | "down" => NameKind::Node,
+        "network" | "networks" => NameKind::Network,
+        "container" | "containers" | "task" => NameKind::Container,
+        "volume" | "volumes" => NameKind::Volume,
+        "file" | "files" | "secret" | "config" => NameKind::File,
+        "what" => NameKind::Any,
         _ => return None,
     })
 }
@@ -91,25 +92,25 @@ fn command() -> Command {
 
 fn completed(argument: Arg) -> Arg {
     let plain = argument.get_value_parser().type_id() == ValueParser::string().type_id();
-    match named(argument.get_id().as_str()) {
-        Some(kind) if plain => argument.add(ArgValueCompleter::new(move |begun: &OsStr| {
-            candidates(kind, begun)
+    match name_kind(argument.get_id().as_str()) {
+        Some(kind) if plain => argument.add(ArgValueCompleter::new(move |prefix: &OsStr| {
+            candidates(kind, prefix)
         })),
         _ => argument,
     }
 }
 
-fn candidates(kind: Named, begun: &OsStr) -> Vec<CompletionCandidate> {
-    let begun = begun.to_string_lossy();
-    let names = names_now(kind).unwrap_or_default().into_iter();
+fn candidates(kind: NameKind, prefix: &OsStr) -> Vec<CompletionCandidate> {
+    let prefix = prefix.to_string_lossy();
+    let names = fetch_names(kind).unwrap_or_default().into_iter();
     // The shell would print such a name unescaped, and an escaped one would name nothing.
     let names = names.filter(|name| !name.contains(swarm_text::is_control));
-    let fitting = names.filter(|name| name.starts_with(&*begun));
-    fitting.map(CompletionCandidate::new).collect()
+    let matching = names.filter(|name| name.starts_with(&*prefix));
+    matching.map(CompletionCandidate::new).collect()
 }
 
-/// `None` if nobody answers in time.
-fn names_now(kind: Named) -> Option<Vec<String>> {
+/// Fetches the names of existing objects. Returns `None` on an error or a timeout.
+fn fetch_names(kind: NameKind) -> Option<Vec<String>> {
     let socket = std::env::var_os("SWARM_SOCKET").map(PathBuf::from);
     let socket = socket.unwrap_or_else(|| PathBuf::from("/run/swarm/swarm.sock"));
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -117,7 +118,7 @@ fn names_now(kind: Named) -> Option<Vec<String>> {
         .build()
         .ok()?;
     runtime.block_on(async {
-        let asked = async {
+        let lookup = async {
             names(
                 kind,
                 &Daemon::connect(&Target {
@@ -130,11 +131,11 @@ fn names_now(kind: Named) -> Option<Vec<String>> {
             .await
             .ok()
         };
-        tokio::time::timeout(PATIENCE, asked).await.ok()?
+        tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.ok()?
     })
 }
 
-async fn names(kind: Named, daemon: &Daemon) -> Result<Vec<String>> {
+async fn names(kind: NameKind, daemon: &Daemon) -> Result<Vec<String>> {
     let services = async || -> Result<Vec<String>> {
         let all = daemon.services(ListServicesRequest::default()).await?;
         Ok(all
@@ -157,13 +158,13 @@ async fn names(kind: Named, daemon: &Daemon) -> Result<Vec<String>> {
             .collect())
     };
     Ok(match kind {
-        Named::Service => services().await?,
-        Named::Node => nodes().await?,
-        Named::Network => networks().await?,
-        Named::Container => {
+        NameKind::Service => services().await?,
+        NameKind::Node => nodes().await?,
+        NameKind::Network => networks().await?,
+        NameKind::Container => {
             let all = daemon
                 .engine()
-                .call(Call::get(&["containers", "json"]).with("all", "1"))
+                .call(ApiRequest::get(&["containers", "json"]).with("all", "1"))
                 .await?;
             let names = all.as_array().into_iter().flatten();
             let names = names.filter_map(|one| one["Names"][0].as_str());
@@ -171,14 +172,14 @@ async fn names(kind: Named, daemon: &Daemon) -> Result<Vec<String>> {
                 .map(|name| name.trim_start_matches('/').to_owned())
                 .collect()
         }
-        Named::Volume => {
-            let all = daemon.engine().call(Call::get(&["volumes"])).await?;
+        NameKind::Volume => {
+            let all = daemon.engine().call(ApiRequest::get(&["volumes"])).await?;
             let names = all["Volumes"].as_array().into_iter().flatten();
             names
                 .filter_map(|one| Some(one["Name"].as_str()?.to_owned()))
                 .collect()
         }
-        Named::File => {
+        NameKind::File => {
             let secrets = daemon.secrets(ListFilesRequest::default()).await?;
             let configs = daemon.configs(ListFilesRequest::default()).await?;
             let names = secrets.iter().map(|secret| secret.name().to_owned());
@@ -186,7 +187,7 @@ async fn names(kind: Named, daemon: &Daemon) -> Result<Vec<String>> {
                 .chain(configs.iter().map(|config| config.name().to_owned()))
                 .collect()
         }
-        Named::Any => {
+        NameKind::Any => {
             let mut all: Vec<String> = ["service", "task", "node", "network"]
                 .map(str::to_owned)
                 .to_vec();
@@ -202,19 +203,19 @@ async fn names(kind: Named, daemon: &Daemon) -> Result<Vec<String>> {
     })
 }
 
-/// Write the manual pages of all commands into a directory
+/// Generate the manual pages of all commands
 #[derive(clap::Args, Debug)]
 pub struct Man {
-    /// The directory
+    /// Output directory
     directory: PathBuf,
 }
 
-/// Writes them: swarm.1, swarm-service-create.1 …
+/// Writes one page per command: swarm.1, swarm-service-create.1 and so on.
 pub fn man(flags: &Man) -> Result {
     let written = std::fs::create_dir_all(&flags.directory)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &flags.directory));
-    let place = flags.directory.display();
-    written.map_err(|error| Failure::Plain(format!("cannot write to {place}: {error}")))
+    let directory = flags.directory.display();
+    written.map_err(|error| Failure::Plain(format!("cannot write to {directory}: {error}")))
 }
 
 #[cfg(test)]
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_has_a_name_is_completed() {
+    fn object_name_arguments_have_completers() {
         fn walk(command: &Command, seen: &mut usize) {
             for argument in command.get_arguments() {
                 *seen += usize::from(argument.get::<ArgValueCompleter>().is_some());

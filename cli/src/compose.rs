@@ -1,9 +1,9 @@
-//! Compose files as the objects of a stack, for `swarm stack deploy -c compose.yaml`. Pure: whoever calls
-//! hands in how files and variables are read.
+//! Converts Compose files into the specs of a stack, for `swarm stack deploy -c compose.yaml`.
+//! Pure: the caller supplies the functions that read files and environment variables.
 //!
-//! `project` reads, fills in and merges the files; `service` and its neighbours say what each key means
-//! here. What cannot be honoured is a problem with its file and line, never silence.
-//! `docs/compose-file.md` has every key.
+//! `project` reads, interpolates and merges the files; `service` and its sibling modules convert
+//! each key. An unsupported key is never ignored: it is reported with its file and line.
+//! `docs/compose-file.md` lists every key.
 
 mod context;
 mod depends;
@@ -37,19 +37,20 @@ use context::Context;
 use fields::{Field, Fields};
 use objects::{File, Objects};
 
-/// What a stack is read from.
+/// The files, variables and options from which a stack is loaded.
 pub struct Input<'a> {
-    /// Of `-c`, in order; "-" is standard input, which `read` gives.
+    /// The `-c` files, in order. "-" is standard input, which `read` supplies.
     pub files: &'a [PathBuf],
-    /// Where relative paths of `files` and `env_files` begin: an absolute path.
+    /// The absolute directory against which `files` and `env_files` are resolved.
     pub current_dir: &'a Path,
-    /// Variables of the shell: they win over those of files.
+    /// Looks up a shell variable. These take precedence over variables from files.
     pub env: &'a dyn Fn(&str) -> Option<String>,
-    /// Of `--env-file`; none = `.env` beside the first file, if it is there.
+    /// The `--env-file` files. If empty, `.env` next to the first Compose file is used if it
+    /// exists.
     pub env_files: &'a [PathBuf],
-    /// Besides those of COMPOSE_PROFILES; "*" is all.
+    /// Profiles to enable in addition to those in COMPOSE_PROFILES; "*" enables all.
     pub profiles: &'a [String],
-    /// Gets absolute paths, or "-". Nothing that is endless should come back.
+    /// Reads an absolute path or "-". Must bound the size, since a file may be endless.
     pub read: &'a dyn Fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -60,21 +61,21 @@ pub struct Stack {
     pub secrets: Vec<FileSpec>,
     pub configs: Vec<FileSpec>,
     pub services: Vec<ServiceSpec>,
-    /// Networks that others have made, and what to say if they have not.
+    /// External networks, each with the error to report if it does not exist.
     pub external: Vec<(String, Problem)>,
-    /// One line each: what is taken otherwise than the file says.
+    /// One line for each setting that is ignored or applied differently than written.
     pub warnings: Vec<String>,
 }
 
-/// Reads the stack `name` from its files.
+/// Loads the stack `name` from its files.
 ///
 /// # Errors
-/// All that is wrong, in the order of the files.
+/// Fails with all problems found, ordered by file and line.
 pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
-    let all = Context::new(name, input);
+    let context = Context::new(name, input);
     if !objects::is_name(name) {
         let message = format!(
-            "the name of a stack has letters, digits, - and _ only, e.g. shop (given: {name:?})"
+            "a stack name may contain only letters, digits, - and _, e.g. shop (given: {name:?})"
         );
         return Err(vec![Problem {
             file: String::new(),
@@ -83,26 +84,26 @@ pub fn load(name: &str, input: &Input<'_>) -> Result<Stack, Vec<Problem>> {
             message,
         }]);
     }
-    let model = project::model(&all);
-    let stack = model.map(|model| stack(&Field::new(&all, &model, "")));
-    match stack.filter(|_| !all.has_problems()) {
+    let model = project::model(&context);
+    let stack = model.map(|model| stack(&Field::new(&context, &model, "")));
+    match stack.filter(|_| !context.has_problems()) {
         Some(stack) => Ok(Stack {
-            warnings: all.warnings(),
+            warnings: context.warnings(),
             ..stack
         }),
-        None => Err(all.problems()),
+        None => Err(context.problems()),
     }
 }
 
-/// All files as one, with their variables filled in.
+/// Returns the files as one YAML document, merged and interpolated.
 ///
 /// # Errors
-/// All that keeps them from being read.
+/// Fails with all problems found while reading the files.
 pub fn merged(input: &Input<'_>) -> Result<String, Vec<Problem>> {
-    let all = Context::new("", input);
-    match project::model(&all).filter(|_| !all.has_problems()) {
+    let context = Context::new("", input);
+    match project::model(&context).filter(|_| !context.has_problems()) {
         Some(model) => Ok(write::yaml(&model)),
-        None => Err(all.problems()),
+        None => Err(context.problems()),
     }
 }
 
@@ -111,37 +112,37 @@ fn stack(model: &Field<'_>) -> Stack {
         "configs", "models", "name", "networks", "secrets", "services", "version", "volumes",
     ]);
     if let Some(version) = model.get("version") {
-        version.warn("has no effect: leave it out");
+        version.warn("has no effect: remove it");
     }
     let objects = Objects::read(&model);
     let mut services = BTreeMap::new();
-    let mut idle = BTreeMap::new();
+    let mut inactive = BTreeMap::new();
     let mut networks = BTreeSet::new();
-    let known = keys::of_service();
+    let known = keys::service_keys();
     let section = model.get("services").map(|field| field.entries());
     for (name, field) in section.unwrap_or_default() {
         let fields = field.map(&known);
-        if !is_chosen(&fields) {
-            idle.insert(name.to_owned(), fields);
+        if !is_enabled(&fields) {
+            inactive.insert(name.to_owned(), fields);
             continue;
         }
-        let (made, on) = service::service(name, &fields, &objects);
+        let (pending, on) = service::service(name, &fields, &objects);
         networks.extend(on);
-        services.insert(name.to_owned(), made);
+        services.insert(name.to_owned(), pending);
     }
-    let names = idle.keys().cloned().collect();
-    depends::settle(&mut services, &names);
-    let services: Vec<ServiceSpec> = services.into_values().map(|made| made.spec).collect();
+    let names = inactive.keys().cloned().collect();
+    depends::resolve(&mut services, &names);
+    let services: Vec<ServiceSpec> = services.into_values().map(|pending| pending.spec).collect();
     let used: BTreeSet<&str> = services.iter().flat_map(files_of).collect();
     let files = |key: &str, files: &BTreeMap<String, File<'_>>| -> Vec<FileSpec> {
-        let idle: BTreeSet<&str> = idle
+        let inactive: BTreeSet<&str> = inactive
             .values()
             .flat_map(|one| files_named(one, key))
             .collect();
-        // What only services need that are not there is left out with them.
+        // Skip secrets and configs that only services of inactive profiles use.
         let files = files.iter();
         let files = files.filter(|(short, file)| {
-            !idle.contains(short.as_str()) || used.contains(file.name.as_str())
+            !inactive.contains(short.as_str()) || used.contains(file.name.as_str())
         });
         files.filter_map(|(_, file)| file.spec()).collect()
     };
@@ -154,7 +155,7 @@ fn stack(model: &Field<'_>) -> Stack {
     let used = used.filter(|(short, _)| networks.contains(short));
     let networks = used.filter_map(|(_, network)| match network.spec {
         Ok(spec) => Some(spec),
-        // Every node has it.
+        // The host network exists on every node.
         Err(_) if network.name == objects::HOST => None,
         Err(missing) => {
             external.push((network.name, missing));
@@ -171,12 +172,12 @@ fn stack(model: &Field<'_>) -> Stack {
     }
 }
 
-/// Whether one of the service's profiles is wanted, if it has any.
-fn is_chosen(service: &Fields<'_>) -> bool {
+/// Returns whether the service has no profiles or at least one enabled profile.
+fn is_enabled(service: &Fields<'_>) -> bool {
     let profiles = service.texts("profiles");
-    let all = service.field.all;
-    let variable = all.variable(0, "COMPOSE_PROFILES").unwrap_or_default();
-    let mut chosen = (all.input.profiles.iter().map(String::as_str)).chain(variable.split(','));
+    let context = service.field.context;
+    let variable = context.variable(0, "COMPOSE_PROFILES").unwrap_or_default();
+    let mut chosen = (context.input.profiles.iter().map(String::as_str)).chain(variable.split(','));
     profiles.is_empty()
         || chosen
             .any(|chosen| chosen.trim() == "*" || profiles.iter().any(|one| one == chosen.trim()))
@@ -190,7 +191,7 @@ fn files_of(service: &ServiceSpec) -> impl Iterator<Item = &str> {
     files.map(|file| file.id.as_str())
 }
 
-/// Secrets or configs that a service names, as the file calls them.
+/// Returns the secrets or configs that a service refers to, by their names in the Compose file.
 fn files_named<'a>(service: &Fields<'a>, key: &str) -> Vec<&'a str> {
     let Some(yaml::Value::List(items)) = service.get(key).map(|list| &list.node.value) else {
         return Vec::new();

@@ -1,25 +1,32 @@
-//! People's own containers on this node: `run`, `ps`, `stop` … They are behind Docker's API, as everybody's are.
+//! Commands for the containers on this node (`run`, `ps`, `stop` …), as clients of the Docker API.
 
 mod body;
 mod cp;
+mod diff;
 mod flags;
 mod inspect;
-mod look;
+mod lifecycle;
 mod ls;
+mod port;
+mod rename;
+mod rm;
 mod run;
 mod stats;
-mod verbs;
+mod top;
+mod update;
+
+use serde_json::Value;
 
 use crate::engine::Engine;
 use crate::failure::Result;
+use crate::output::{self, list};
 
 pub use self::body::endpoint_json;
-pub use self::look::changes;
+pub use self::diff::changes;
 pub use self::ls::filters;
-pub use self::run::REFUSED;
-pub use self::verbs::each;
+pub use self::run::EXIT_DAEMON_ERROR;
 
-/// What is done with containers.
+/// The container commands.
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     #[command(disable_help_flag = true)]
@@ -29,28 +36,28 @@ pub enum Command {
     Create(Box<flags::Create>),
     Ps(ls::Ps),
     Start(run::Start),
-    Stop(verbs::Stop),
-    /// Restart one or more containers of this node
-    Restart(verbs::Stop),
-    /// Pause all processes within one or more containers of this node
-    Pause(verbs::Each),
-    /// Unpause all processes within one or more containers of this node
-    Unpause(verbs::Each),
-    Kill(verbs::Kill),
-    Rm(verbs::Rm),
+    Stop(lifecycle::Stop),
+    /// Restart one or more containers on this node
+    Restart(lifecycle::Stop),
+    /// Pause all processes within one or more containers on this node
+    Pause(lifecycle::Containers),
+    /// Unpause all processes within one or more containers on this node
+    Unpause(lifecycle::Containers),
+    Kill(lifecycle::Kill),
+    Rm(rm::Rm),
     Attach(run::Attach),
-    /// Block until one or more containers of this node stop, then print their exit codes
-    Wait(verbs::Each),
+    /// Block until one or more containers on this node stop, then print their exit codes
+    Wait(lifecycle::Containers),
     Cp(cp::Cp),
     Stats(stats::Stats),
     Inspect(inspect::Inspect),
-    Rename(verbs::Rename),
-    Update(Box<verbs::Update>),
-    Port(look::Port),
-    Top(look::Top),
+    Rename(rename::Rename),
+    Update(Box<update::Update>),
+    Port(port::Port),
+    Top(top::Top),
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, engine: &Engine) -> Result {
     match command {
         Command::Run(flags) => run::run(*flags, engine).await,
@@ -73,4 +80,16 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
         Command::Port(flags) => flags.run(engine).await,
         Command::Top(flags) => flags.run(engine).await,
     }
+}
+
+/// Applies `act` to each name and prints the name on success. Errors are reported at the end.
+pub async fn each(containers: &[String], act: impl AsyncFn(&str) -> Result<Value>) -> Result {
+    let mut errors = Vec::new();
+    for container in containers {
+        match act(container).await {
+            Ok(_) => output::line(container)?,
+            Err(failure) => errors.push(failure.text().unwrap_or_default()),
+        }
+    }
+    list::finish(&errors)
 }

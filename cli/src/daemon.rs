@@ -1,4 +1,4 @@
-//! The connection to swarmd: gRPC over its local socket, or through Docker's API of a node elsewhere.
+//! The gRPC client for swarmd: over the local socket, or tunnelled through a remote Docker API.
 
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -23,13 +23,13 @@ use crate::engine::{Engine, Target};
 use crate::failure::{Failure, Result};
 use crate::output;
 
-/// Most objects of one page of a list; a page ends earlier when a message is full.
+/// Maximum number of objects per page of a list. A page is shorter if it fills a gRPC message.
 pub const PAGE_SIZE: u32 = 5_000;
 
-/// Bytes that may be on their way to us unread: output flows without waiting for acknowledgements.
+/// HTTP/2 flow-control window in bytes; large enough that output rarely waits for a window update.
 const WINDOW: u32 = 2 << 20;
 
-/// One swarmd.
+/// A connection to swarmd.
 #[derive(Clone, Debug)]
 pub struct Daemon {
     channel: Channel,
@@ -37,7 +37,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Connects to the socket, so that a daemon that does not run is found out at once.
+    /// Connects immediately, so that a daemon that is not running is reported up front.
     pub async fn connect(target: &Target) -> Result<Self> {
         let (mut first, again) = (Some(open(target).await?), target.clone());
         let connector = tower::service_fn(move |_: http::Uri| {
@@ -52,7 +52,7 @@ impl Daemon {
                     .map_err(|failure| failure.text().unwrap_or_default())
             }
         });
-        // The name is not used: the connector knows the way.
+        // The URI is a placeholder: the connector opens the connection.
         let endpoint = Endpoint::from_static("http://swarmd")
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW);
@@ -63,37 +63,37 @@ impl Daemon {
         })
     }
 
-    /// This node's own containers and networks.
+    /// Returns a Docker API client for the same node.
     pub fn engine(&self) -> Engine {
         self.engine.clone()
     }
 
-    /// The Control API.
+    /// Returns a client for the Control API.
     pub fn control(&self) -> ControlClient<Channel> {
         ControlClient::new(self.channel.clone())
     }
 
-    /// What explains the cluster.
+    /// Returns a client for the diagnostics API (`why`, `status`, `events` …).
     pub fn insight(&self) -> InsightClient<Channel> {
         InsightClient::new(self.channel.clone())
     }
 
-    /// The node itself.
+    /// Returns a client for the node-local API.
     pub fn local(&self) -> NodeLocalClient<Channel> {
         NodeLocalClient::new(self.channel.clone())
     }
 
-    /// Backups, and the ways back from a loss.
+    /// Returns a client for the backup and recovery API.
     pub fn recovery(&self) -> RecoveryClient<Channel> {
         RecoveryClient::new(self.channel.clone())
     }
 
-    /// The builds of the nodes.
+    /// Returns a client for the upgrade API.
     pub fn upgrade(&self) -> UpgradeClient<Channel> {
         UpgradeClient::new(self.channel.clone())
     }
 
-    /// The cluster's own object.
+    /// Fetches the cluster object.
     pub async fn cluster(&self) -> Result<Cluster> {
         Ok(self
             .control()
@@ -102,12 +102,13 @@ impl Daemon {
             .into_inner())
     }
 
-    /// Looks now and after changes to objects of these kinds, until `look` says nothing more. Prints each line that is new.
+    /// Calls `check` now and after each change to objects of these kinds, until it returns no
+    /// lines. Unless `quiet`, prints the lines that are new since the previous call.
     pub async fn follow(
         &self,
         kinds: &[ObjectKind],
         quiet: bool,
-        look: impl AsyncFn() -> Result<Vec<String>>,
+        check: impl AsyncFn() -> Result<Vec<String>>,
     ) -> Result {
         let request = WatchRequest {
             kinds: kinds.iter().map(|kind| *kind as i32).collect(),
@@ -117,7 +118,7 @@ impl Daemon {
             self.control().watch(request.clone()).await?.into_inner();
         let mut before = Vec::new();
         loop {
-            let lines = look().await?;
+            let lines = check().await?;
             if lines.is_empty() {
                 return Ok(());
             }
@@ -127,26 +128,26 @@ impl Daemon {
                     .filter(|line| !quiet && !before.contains(*line)),
             )?;
             before = lines;
-            // All that have come meanwhile are one reason to look. A watch that fell behind is begun again.
-            let come = (&mut changes).ready_chunks(PAGE_SIZE as usize).next().await;
-            if come.is_none_or(|come| come.iter().any(std::result::Result::is_err)) {
+            // Coalesce pending events into one check. Reopen a watch that fell behind.
+            let batch = (&mut changes).ready_chunks(PAGE_SIZE as usize).next().await;
+            if batch.is_none_or(|batch| batch.iter().any(std::result::Result::is_err)) {
                 changes = self.control().watch(request.clone()).await?.into_inner();
             }
         }
     }
 
-    /// What the node says of itself.
+    /// Fetches this node's information.
     pub async fn info(&self) -> Result<InfoResponse> {
         Ok(self.local().info(InfoRequest {}).await?.into_inner())
     }
 
-    /// Whether this node only knows of itself: a worker, or a node in no swarm.
+    /// Returns whether this node lacks the cluster state: it is a worker or in no swarm.
     pub async fn is_worker(&self) -> Result<bool> {
         Ok(self.info().await?.role() == NodeRole::Worker)
     }
 }
 
-/// A file in parts, of which each fits into a message.
+/// Splits a file into chunks that each fit into a gRPC message.
 pub fn chunks(file: &Bytes) -> std::vec::IntoIter<Bytes> {
     file.chunks(256 << 10)
         .map(|part| file.slice_ref(part))
@@ -160,11 +161,11 @@ async fn open(target: &Target) -> Result<Either<UnixStream, TokioIo<Upgraded>>> 
         None => UnixStream::connect(&target.socket)
             .await
             .map(Either::Left)
-            .map_err(|error| Failure::unreached(&target.socket, &error)),
+            .map_err(|error| Failure::connect_failed(&target.socket, &error)),
     }
 }
 
-/// A list from its first page to its last.
+/// Defines methods that fetch all pages of a list.
 macro_rules! lists {
     ($($(#[$doc:meta])* $name:ident: $call:ident($request:ty) -> $object:ty;)*) => {
         impl Daemon {
@@ -187,16 +188,16 @@ macro_rules! lists {
 }
 
 lists! {
-    /// All nodes that the request asks for.
+    /// Lists all nodes that match the request.
     nodes: list_nodes(ListNodesRequest) -> Node;
-    /// All services that the request asks for.
+    /// Lists all services that match the request.
     services: list_services(ListServicesRequest) -> Service;
-    /// All tasks that the request asks for.
+    /// Lists all tasks that match the request.
     tasks: list_tasks(ListTasksRequest) -> Task;
-    /// All secrets that the request asks for.
+    /// Lists all secrets that match the request.
     secrets: list_secrets(ListFilesRequest) -> Secret;
-    /// All configs that the request asks for.
+    /// Lists all configs that match the request.
     configs: list_configs(ListFilesRequest) -> Config;
-    /// All networks that the request asks for.
+    /// Lists all networks that match the request.
     networks: list_networks(ListNetworksRequest) -> Network;
 }

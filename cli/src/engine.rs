@@ -1,6 +1,6 @@
-//! The connection to Docker's API of this node, which people's own containers, images and volumes are behind.
+//! The client for a node's Docker API, which serves standalone containers, images and volumes.
 //!
-//! A connection for each request.
+//! Opens a new connection for each request.
 
 mod body;
 pub mod session;
@@ -17,14 +17,14 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
-pub use self::body::{Lines, Pieces, upload};
+pub use self::body::{JsonLines, BodyReader, upload};
 pub use self::target::Target;
 use crate::failure::{Failure, Result};
 
 /// The length of the container IDs that `ps` prints.
 const SHORT_ID: usize = 12;
 
-/// What a name or an ID refers to.
+/// The result of resolving a container or task reference.
 pub enum Resolved {
     /// A standalone container, as `inspect` returns it.
     Standalone(Value),
@@ -32,31 +32,31 @@ pub enum Resolved {
     Task(String),
 }
 
-/// Most bytes of an answer that is read as a whole.
-const ANSWER_MAX: usize = 256 << 20;
-/// What is no part of a path as it is. Names of images have slashes and colons.
+/// Maximum size of a response that is buffered in memory, in bytes.
+const RESPONSE_MAX: usize = 256 << 20;
+/// Characters to percent-encode in a path. Slashes and colons stay: image names contain them.
 const PATH: &AsciiSet = &CONTROLS.add(b' ').add(b'?').add(b'#').add(b'%').add(b'"');
 
-/// What a request carries.
+/// A request body.
 pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, std::io::Error>;
 
-/// The engine of this node.
+/// A Docker API client for one node.
 #[derive(Clone, Debug)]
 pub struct Engine {
     target: Target,
 }
 
-/// A request that is being put together.
+/// A builder for a Docker API request.
 #[derive(Clone, Debug)]
-pub struct Call {
+pub struct ApiRequest {
     method: Method,
     path: String,
     query: Vec<(String, String)>,
     headers: Vec<(&'static str, String)>,
 }
 
-impl Call {
-    /// `path` is of parts; each is written as it is, whatever is in it.
+impl ApiRequest {
+    /// Starts a request. The segments of `path` are percent-encoded and joined with slashes.
     fn new(method: Method, path: &[&str]) -> Self {
         let parts: Vec<String> = path
             .iter()
@@ -70,38 +70,38 @@ impl Call {
         }
     }
 
-    /// A request that reads.
+    /// Starts a GET request.
     pub fn get(path: &[&str]) -> Self {
         Self::new(Method::GET, path)
     }
 
-    /// A request that looks.
+    /// Starts a HEAD request.
     pub fn head(path: &[&str]) -> Self {
         Self::new(Method::HEAD, path)
     }
 
-    /// A request that does something.
+    /// Starts a POST request.
     pub fn post(path: &[&str]) -> Self {
         Self::new(Method::POST, path)
     }
 
-    /// A request that brings something.
+    /// Starts a PUT request.
     pub fn put(path: &[&str]) -> Self {
         Self::new(Method::PUT, path)
     }
 
-    /// A request that removes.
+    /// Starts a DELETE request.
     pub fn delete(path: &[&str]) -> Self {
         Self::new(Method::DELETE, path)
     }
 
-    /// With a value of the query.
+    /// Adds a query parameter.
     pub fn with(mut self, name: &str, value: &str) -> Self {
         self.query.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// With a value, if there is one.
+    /// Adds a query parameter if `value` is `Some`.
     pub fn some(self, name: &str, value: Option<&str>) -> Self {
         match value {
             Some(value) => self.with(name, value),
@@ -109,12 +109,12 @@ impl Call {
         }
     }
 
-    /// With "1", if it is so.
+    /// Adds the query parameter `name=1` if the flag is set.
     pub fn flag(self, name: &str, is: bool) -> Self {
         self.some(name, is.then_some("1"))
     }
 
-    /// With a header.
+    /// Adds a header.
     pub fn header(mut self, name: &'static str, value: String) -> Self {
         self.headers.push((name, value));
         self
@@ -140,7 +140,7 @@ impl Call {
 }
 
 impl Engine {
-    /// That of this swarmd.
+    /// Creates a client for `target`, without connecting.
     pub fn of(target: &Target) -> Self {
         Self {
             target: target.clone(),
@@ -154,7 +154,7 @@ impl Engine {
             // An older swarmd, without the Docker API.
             return Ok(as_given);
         }
-        let inspect = Call::get(&["containers", reference, "json"]);
+        let inspect = ApiRequest::get(&["containers", reference, "json"]);
         let found = match self.call(inspect).await {
             Ok(found) => found,
             Err(failure) if failure.is_missing() => return Ok(as_given),
@@ -169,63 +169,63 @@ impl Engine {
         })
     }
 
-    /// Sends a request. The answer is one that says "done": others are failures.
+    /// Sends a request. A response with status 400 or above becomes an error.
     async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>> {
         let stream = self.target.connect().await?;
         let hint = self.target.remote().map_or(
             "",
-            |_| " (is the certificate one of this swarm, and not revoked?)",
+            |_| " (check that the client certificate belongs to this swarm and is not revoked)",
         );
         let lost =
             |error: hyper::Error| format!("the connection to swarmd was lost: {error}{hint}");
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(lost)?;
         tokio::spawn(connection.with_upgrades());
-        let answer = sender.send_request(request).await.map_err(lost)?;
-        if answer.status().as_u16() < 400 {
-            return Ok(answer);
+        let response = sender.send_request(request).await.map_err(lost)?;
+        if response.status().as_u16() < 400 {
+            return Ok(response);
         }
-        let status = answer.status();
-        let text = whole(answer).await.unwrap_or_default();
+        let status = response.status();
+        let text = whole(response).await.unwrap_or_default();
         Err(Failure::Engine {
             status,
             message: message(status, &text),
         })
     }
 
-    /// Does it, and reads what is answered: `null` if that is nothing.
-    pub async fn call(&self, call: Call) -> Result<Value> {
+    /// Sends a request without a body. Returns the JSON response, or `null` if it is empty.
+    pub async fn call(&self, call: ApiRequest) -> Result<Value> {
         read(self.send(call.request(body::empty())?).await?).await
     }
 
-    /// The same with JSON in the request.
-    pub async fn tell(&self, call: Call, value: &Value) -> Result<Value> {
-        read(self.answer_to(call, value).await?).await
+    /// Sends a request with a JSON body. Returns the JSON response, or `null` if it is empty.
+    pub async fn call_json(&self, call: ApiRequest, value: &Value) -> Result<Value> {
+        read(self.send_json(call, value).await?).await
     }
 
-    /// What follows the headers comes piece by piece.
-    pub async fn stream(&self, call: Call) -> Result<Response<Incoming>> {
+    /// Sends a request without a body, and returns the response for streaming.
+    pub async fn stream(&self, call: ApiRequest) -> Result<Response<Incoming>> {
         self.send(call.request(body::empty())?).await
     }
 
-    /// The same with bytes in the request.
-    pub async fn send_bytes(&self, call: Call, bytes: Body) -> Result<Response<Incoming>> {
+    /// Sends a request with a tar archive as its body, and returns the response for streaming.
+    pub async fn send_bytes(&self, call: ApiRequest, bytes: Body) -> Result<Response<Incoming>> {
         let call = call.header("content-type", "application/x-tar".to_owned());
         self.send(call.request(bytes)?).await
     }
 
-    async fn answer_to(&self, call: Call, value: &Value) -> Result<Response<Incoming>> {
+    async fn send_json(&self, call: ApiRequest, value: &Value) -> Result<Response<Incoming>> {
         self.send(json_request(call, value)?).await
     }
 
-    /// Takes over the connection: from now on it carries what a process reads and writes.
-    pub async fn take_over(&self, call: Call, value: &Value) -> Result<TokioIo<Upgraded>> {
+    /// Sends a request and hijacks the connection, which then carries a process's standard streams.
+    pub async fn hijack(&self, call: ApiRequest, value: &Value) -> Result<TokioIo<Upgraded>> {
         self.upgraded(json_request(call, value)?).await
     }
 
-    /// A connection to the node's gRPC services.
+    /// Opens a tunnel to the node's gRPC services.
     pub async fn grpc(&self) -> Result<TokioIo<Upgraded>> {
-        self.upgraded(Call::post(&["swarm", "grpc"]).request(body::empty())?)
+        self.upgraded(ApiRequest::post(&["swarm", "grpc"]).request(body::empty())?)
             .await
     }
 
@@ -233,37 +233,37 @@ impl Engine {
         let headers = request.headers_mut();
         headers.insert(CONNECTION, http::HeaderValue::from_static("Upgrade"));
         headers.insert(UPGRADE, http::HeaderValue::from_static("tcp"));
-        let answer = self.send(request).await?;
-        let upgraded = hyper::upgrade::on(answer).await;
-        let upgraded = upgraded.map_err(|error| format!("swarmd gives no stream: {error}"))?;
+        let response = self.send(request).await?;
+        let upgraded = hyper::upgrade::on(response).await;
+        let upgraded = upgraded.map_err(|error| format!("cannot upgrade the connection to swarmd: {error}"))?;
         Ok(TokioIo::new(upgraded))
     }
 }
 
-fn json_request(call: Call, value: &Value) -> Result<Request<Body>> {
+fn json_request(call: ApiRequest, value: &Value) -> Result<Request<Body>> {
     let mut request = call.request(body::whole(value.to_string()))?;
     let json = http::HeaderValue::from_static("application/json");
     request.headers_mut().insert(CONTENT_TYPE, json);
     Ok(request)
 }
 
-async fn whole(answer: Response<Incoming>) -> Result<Bytes> {
-    let limited = http_body_util::Limited::new(answer.into_body(), ANSWER_MAX);
+async fn whole(response: Response<Incoming>) -> Result<Bytes> {
+    let limited = http_body_util::Limited::new(response.into_body(), RESPONSE_MAX);
     let read = limited.collect().await;
     read.map(http_body_util::Collected::to_bytes)
-        .map_err(|error| format!("swarmd's answer breaks off: {error}").into())
+        .map_err(|error| format!("cannot read the response from swarmd: {error}").into())
 }
 
-async fn read(answer: Response<Incoming>) -> Result<Value> {
-    let text = whole(answer).await?;
+async fn read(response: Response<Incoming>) -> Result<Value> {
+    let text = whole(response).await?;
     if text.iter().all(u8::is_ascii_whitespace) {
         return Ok(Value::Null);
     }
     serde_json::from_slice(&text)
-        .map_err(|error| format!("swarmd's answer makes no sense: {error}").into())
+        .map_err(|error| format!("invalid JSON in the response from swarmd: {error}").into())
 }
 
-/// The sentence of a refusal.
+/// Extracts the message of an error response, falling back to the HTTP status.
 fn message(status: StatusCode, text: &[u8]) -> String {
     let value: Option<Value> = serde_json::from_slice(text).ok();
     let message = value.as_ref().and_then(|value| value["message"].as_str());
@@ -275,8 +275,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_has_its_parts_as_they_were_given() {
-        let call = Call::get(&["images", "a.b:5000/c d?:1", "json"])
+    fn path_and_query_are_percent_encoded() {
+        let call = ApiRequest::get(&["images", "a.b:5000/c d?:1", "json"])
             .with("a", "b&c")
             .flag("all", true)
             .flag("size", false);
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_its_sentence_or_its_status() {
+    fn an_error_response_yields_its_message_or_its_status() {
         let status = StatusCode::NOT_FOUND;
         assert_eq!(message(status, br#"{"message":"No such x"}"#), "No such x");
         assert_eq!(message(status, b"<html>"), "404 Not Found");

@@ -1,7 +1,7 @@
-//! `swarm exec`: a process in a container of this node, a person's own or a task's.
+//! `swarm exec`: runs a process in a standalone container or a task on this node.
 //!
-//! With a terminal on both sides the local one is put into raw mode, and back
-//! into its own when the command ends, however it ends.
+//! An interactive session with a TTY puts the local terminal into raw mode, and restores it
+//! however the command ends.
 
 use std::io::IsTerminal as _;
 
@@ -13,16 +13,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::Daemon;
 use crate::engine::Target;
-use crate::engine::session::{self, End, How};
-use crate::engine::{Call, Engine, Resolved};
+use crate::engine::session::{self, End, SessionOptions};
+use crate::engine::{ApiRequest, Engine, Resolved};
 use crate::failure::{Failure, Result};
-use crate::terminal::{self, Piece, Raw, Writer};
-use crate::whereabouts;
+use crate::terminal::{self, Chunk, Raw, Writer};
+use crate::task_hint;
 
-/// Pieces on their way to a task.
+/// Number of input messages buffered for a task.
 const QUEUE: usize = 4;
 
-/// Execute a command in a running container of this node, also in that of a task
+/// Execute a command in a running container or task on this node
 #[derive(clap::Args, Debug)]
 pub struct Exec {
     /// Detached mode: run command in the background
@@ -52,7 +52,8 @@ pub struct Exec {
     /// Working directory inside the container
     #[arg(short, long, default_value = "")]
     workdir: String,
-    /// The container, or a task (its ID, a prefix of it, or its name "web.1"), then the command and its arguments
+    /// Container or task (ID, ID prefix, or name such as "web.1"), followed by the command and its
+    /// arguments
     #[arg(
         required = true,
         num_args = 2..,
@@ -62,30 +63,30 @@ pub struct Exec {
     container_and_command: Vec<String>,
 }
 
-/// Runs the command and ends with its exit status.
+/// Runs the command and exits with its exit status.
 pub async fn run(flags: Exec, target: &Target) -> Result {
     if !flags.detach {
         terminal::check(flags.tty, flags.interactive)?;
     }
-    let (place, command) = flags
+    let (reference, command) = flags
         .container_and_command
         .split_first()
-        .ok_or("a container and a command are needed")?;
+        .ok_or("a container and a command are required")?;
     let mut env = Vec::new();
     for file in &flags.env_file {
-        env.extend(crate::service::flags::env_file(file)?);
+        env.extend(crate::flag_values::env_file(file)?);
     }
     env.extend(environment(&flags.env, |name| std::env::var(name).ok()));
     let engine = Engine::of(target);
-    let Resolved::Task(task) = engine.resolve(place).await? else {
-        return in_container(&flags, place, command, env, &engine).await;
+    let Resolved::Task(task) = engine.resolve(reference).await? else {
+        return in_container(&flags, reference, command, env, &engine).await;
     };
     for (given, flag) in [
         (flags.detach, "--detach"),
         (flags.privileged, "--privileged"),
     ] {
         if given {
-            return Err(format!("{flag} is for people's own containers, and there is none called {place:?} on this node").into());
+            return Err(format!("{flag} requires a standalone container, and there is none named {reference:?} on this node").into());
         }
     }
     let daemon = Daemon::connect(target).await?;
@@ -114,32 +115,32 @@ async fn in_container(
         "Privileged": flags.privileged,
         "Cmd": command,
     });
-    let made = engine
-        .tell(Call::post(&["containers", container, "exec"]), &exec)
+    let created = engine
+        .call_json(ApiRequest::post(&["containers", container, "exec"]), &exec)
         .await?;
-    let id = made["Id"].as_str().unwrap_or_default();
+    let id = created["Id"].as_str().unwrap_or_default();
     let start = json!({"Detach": flags.detach, "Tty": flags.tty, "ConsoleSize": size});
-    let call = Call::post(&["exec", id, "start"]);
+    let call = ApiRequest::post(&["exec", id, "start"]);
     if flags.detach {
-        engine.tell(call, &start).await?;
+        engine.call_json(call, &start).await?;
         return Ok(());
     }
-    let connection = engine.take_over(call, &start).await?;
-    let how = How {
+    let connection = engine.hijack(call, &start).await?;
+    let options = SessionOptions {
         tty: flags.tty,
         input: flags.interactive,
         detach_keys: flags.detach_keys.clone(),
         resize: ["exec", id, "resize"].map(str::to_owned).to_vec(),
         signals_to: None,
     };
-    if session::pass(engine, connection, &how).await? == End::Left {
+    if session::relay(engine, connection, &options).await? == End::Detached {
         return Ok(());
     }
-    let ended = engine.call(Call::get(&["exec", id, "json"])).await?;
+    let ended = engine.call(ApiRequest::get(&["exec", id, "json"])).await?;
     exit(ended["ExitCode"].as_i64().unwrap_or_default())
 }
 
-/// Ends with the exit status of a process.
+/// Converts a process's exit status into the CLI's result.
 pub fn exit(code: i64) -> Result {
     match u8::try_from(code) {
         Ok(0) => Ok(()),
@@ -179,15 +180,15 @@ async fn in_task(
         size: if flags.tty { size() } else { None },
     };
     let (input, requests) = mpsc::channel(QUEUE);
-    // The queue is empty: there is room.
+    // Cannot fail: the queue is empty.
     let _ = input.try_send(message(exec_request::Message::Start(start)));
     if flags.interactive {
         let input = input.clone();
         tokio::spawn(async move {
             let mut typed = terminal::input();
-            while let Some(piece) = typed.recv().await {
-                let piece = message(exec_request::Message::Stdin(piece));
-                if input.send(piece).await.is_err() {
+            while let Some(chunk) = typed.recv().await {
+                let chunk = message(exec_request::Message::Stdin(chunk));
+                if input.send(chunk).await.is_err() {
                     return;
                 }
             }
@@ -197,16 +198,16 @@ async fn in_task(
     } else {
         let _ = input.try_send(message(exec_request::Message::StdinClosed(true)));
     }
-    // Input flows from the start: the other side may want some before it answers.
-    let answer = daemon.local().exec(ReceiverStream::new(requests)).await;
-    let mut output = match answer {
-        Ok(answer) => answer.into_inner(),
-        Err(status) => return Err(whereabouts::explain(status, task, daemon).await),
+    // Input is sent from the start, since the daemon may wait for some before it responds.
+    let response = daemon.local().exec(ReceiverStream::new(requests)).await;
+    let mut output = match response {
+        Ok(response) => response.into_inner(),
+        Err(status) => return Err(task_hint::add_to_error(status, task, daemon).await),
     };
     let watch = |kind| signal(kind).map_err(|error| format!("cannot watch for signals: {error}"));
     let mut resized = watch(SignalKind::window_change())?;
     let in_raw_mode = flags.tty && flags.interactive && std::io::stdin().is_terminal();
-    // With a terminal in raw mode these come from elsewhere, and must not leave it so.
+    // Catch these signals in raw mode, so that the terminal is restored on exit.
     let mut ended = match in_raw_mode {
         true => Some((
             watch(SignalKind::terminate())?,
@@ -214,32 +215,32 @@ async fn in_task(
         )),
         false => None,
     };
-    // Only now, so that Ctrl-C ends a wait for the answer.
+    // Enter raw mode only now, so that Ctrl-C can interrupt the wait for the response.
     let raw = in_raw_mode.then(Raw::enter).flatten();
-    // Who reads our output may be slow, and must not hold up input.
+    // A slow reader of our output must not block input.
     let mut writer = Writer::start();
     let code = loop {
-        let piece = tokio::select! {
-            piece = output.message() => piece?,
+        let chunk = tokio::select! {
+            chunk = output.message() => chunk?,
             Some(()) = resized.recv(), if flags.tty => {
                 if let Some(size) = size() {
-                    // When the queue is full the next change will tell.
+                    // If the queue is full, the next resize corrects the size.
                     let _ = input.try_send(message(exec_request::Message::Resize(size)));
                 }
                 continue;
             }
-            code = told_to_end(&mut ended) => return Err(Failure::Exit(code)),
+            code = termination_signal(&mut ended) => return Err(Failure::Exit(code)),
             failure = writer.failed() => return Err(failure),
         };
-        let (stderr, data) = match piece.and_then(|piece| piece.message) {
+        let (stderr, data) = match chunk.and_then(|chunk| chunk.message) {
             Some(exec_response::Message::ExitCode(code)) => break code,
             Some(exec_response::Message::Stdout(data)) => (false, data),
             Some(exec_response::Message::Stderr(data)) => (true, data),
             None => return Err("the connection to the container was lost".into()),
         };
         let sent = tokio::select! {
-            sent = writer.put(Piece { stderr, data }) => sent,
-            code = told_to_end(&mut ended) => return Err(Failure::Exit(code)),
+            sent = writer.put(Chunk { stderr, data }) => sent,
+            code = termination_signal(&mut ended) => return Err(Failure::Exit(code)),
         };
         if !sent {
             return Err(writer.failed().await);
@@ -250,7 +251,7 @@ async fn in_task(
     exit(code.into())
 }
 
-/// A name without a value takes that of this environment; without one there, it is left out.
+/// Expands `--env` values. A bare name takes its value from the local environment, or is dropped.
 fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let entry = |flag: &String| match flag.contains('=') {
         true => Some(flag.clone()),
@@ -259,8 +260,8 @@ fn environment(flags: &[String], own: impl Fn(&str) -> Option<String>) -> Vec<St
     flags.iter().filter_map(entry).collect()
 }
 
-/// Returns the exit status when a signal tells this program to end.
-async fn told_to_end(signals: &mut Option<(Signal, Signal)>) -> u8 {
+/// Waits for SIGTERM or SIGHUP, and returns the corresponding exit status.
+async fn termination_signal(signals: &mut Option<(Signal, Signal)>) -> u8 {
     let Some((terminate, hangup)) = signals else {
         return std::future::pending().await;
     };
@@ -275,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_variable_without_a_value_has_that_of_this_environment() {
+    fn a_bare_variable_takes_its_local_value() {
         let flags = ["A=1", "HERE", "NOWHERE", "EMPTY="].map(str::to_owned);
         let own = |name: &str| (name == "HERE").then(|| "a b".to_owned());
         assert_eq!(environment(&flags, own), ["A=1", "HERE=a b", "EMPTY="]);

@@ -1,4 +1,4 @@
-//! How a command ends badly: one sentence on standard error, and an exit status.
+//! The CLI's error type: a message for standard error and an exit status.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -6,37 +6,37 @@ use std::path::Path;
 use http::StatusCode;
 use tonic::Status;
 
-/// The daemon has answered before, or the command would not have begun.
-const GONE: &str = "The connection to the swarm daemon has ended: swarmd has stopped or was restarted. What was asked for may have been done; look before you ask again.";
+/// The message for a transport error after the initial connection succeeded.
+const CONNECTION_LOST: &str = "The connection to the swarm daemon was lost: swarmd has stopped or was restarted. The request may have taken effect; check before you retry.";
 
-/// Why a command did not do what it was asked.
+/// The reason that a command failed.
 #[derive(Debug)]
 pub enum Failure {
-    /// The daemon refused, or could not.
+    /// An error response from the gRPC API.
     Daemon(Box<Status>),
-    /// It refused something about this node's containers, images or volumes.
+    /// An error response from the Docker API.
     Engine {
-        /// What kind of refusal.
+        /// The HTTP status.
         status: StatusCode,
-        /// One sentence.
+        /// The daemon's message.
         message: String,
     },
-    /// What the command line itself found, whole.
+    /// An error detected by the CLI itself, printed without a prefix.
     Plain(String),
     /// Several problems, or a problem and its remedy: one line each.
     Lines(Vec<String>),
-    /// Everything has been said; only the exit status is left.
+    /// Only an exit status; any message has already been printed.
     Exit(u8),
 }
 
-/// What commands return.
+/// The result of a command.
 pub type Result<T = ()> = std::result::Result<T, Failure>;
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        // What the daemon answers has no cause on this side.
+        // Only transport errors have a source; a status sent by the daemon has none.
         match std::error::Error::source(&status) {
-            Some(_) => Self::Plain(GONE.to_owned()),
+            Some(_) => Self::Plain(CONNECTION_LOST.to_owned()),
             None => Self::Daemon(Box::new(status)),
         }
     }
@@ -55,7 +55,7 @@ impl From<&str> for Failure {
 }
 
 impl Failure {
-    /// The sentence, without an end of line; `None` when there is nothing left to say.
+    /// Returns the message without a trailing newline; `None` if there is nothing to print.
     pub fn text(&self) -> Option<String> {
         match self {
             Self::Daemon(status) => {
@@ -68,7 +68,7 @@ impl Failure {
         }
     }
 
-    /// The exit status.
+    /// Returns the exit status.
     pub fn code(&self) -> u8 {
         match self {
             Self::Daemon(_) | Self::Engine { .. } | Self::Plain(_) | Self::Lines(_) => 1,
@@ -76,12 +76,12 @@ impl Failure {
         }
     }
 
-    /// Why there is no connection to a socket of swarmd's.
-    pub fn unreached(socket: &Path, error: &std::io::Error) -> Self {
+    /// Builds the error for a failed connection to a swarmd socket.
+    pub fn connect_failed(socket: &Path, error: &std::io::Error) -> Self {
         let shown = socket.display();
         Self::Plain(match error.kind() {
             ErrorKind::PermissionDenied => format!(
-                "permission denied while trying to connect to the swarm daemon at unix://{shown}: the socket is root's"
+                "permission denied while trying to connect to the swarm daemon at unix://{shown}: the socket is owned by root"
             ),
             _ => {
                 format!("Cannot connect to the swarm daemon at unix://{shown}. Is swarmd running?")
@@ -89,7 +89,7 @@ impl Failure {
         })
     }
 
-    /// There is no such thing.
+    /// Returns whether the Docker API responded with 404 Not Found.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Engine { status, .. } if *status == StatusCode::NOT_FOUND)
     }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_daemon_that_goes_away_is_told_from_one_that_refuses() {
+    fn a_lost_connection_differs_from_an_error_response() {
         let broken = std::io::Error::from(ErrorKind::ConnectionRefused);
         let gone = Failure::from(Status::from_error(Box::new(broken)));
         assert!(
@@ -108,7 +108,7 @@ mod tests {
                 .is_some_and(|text| text.contains("swarmd has stopped"))
         );
         let refused = Failure::from(Status::unavailable("no leader"));
-        let said = "Error response from daemon: no leader";
-        assert_eq!(refused.text().as_deref(), Some(said));
+        let expected = "Error response from daemon: no leader";
+        assert_eq!(refused.text().as_deref(), Some(expected));
     }
 }

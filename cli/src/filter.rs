@@ -1,15 +1,15 @@
-//! `--filter key=value`: parsed, and refused when the key is not one of the list's. Pure.
+//! Parses `--filter key=value`, and rejects keys that the list command does not support. Pure.
 
 use std::collections::BTreeMap;
 
 use swarm_proto::v1::Filters;
 
-/// Filters as given: all values by key.
+/// The values of `--filter`, grouped by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Given(BTreeMap<String, Vec<String>>);
+pub struct ParsedFilters(BTreeMap<String, Vec<String>>);
 
-impl Given {
-    /// Reads the values of `--filter`; `known` are the keys that the list has.
+impl ParsedFilters {
+    /// Parses the values of `--filter`; `known` lists the supported keys.
     pub fn parse(filters: &[String], known: &[&str]) -> Result<Self, String> {
         let mut given = BTreeMap::<String, Vec<String>>::new();
         for filter in filters {
@@ -27,12 +27,12 @@ impl Given {
         Ok(Self(given))
     }
 
-    /// The values of one key.
+    /// Returns the values of one key.
     pub fn values(&self, key: &str) -> Vec<String> {
         self.0.get(key).cloned().unwrap_or_default()
     }
 
-    /// Those that every list has.
+    /// Returns the filters that every list supports: `id`, `name` and `label`.
     pub fn common(&self) -> Filters {
         Filters {
             ids: self.values("id"),
@@ -41,7 +41,7 @@ impl Given {
         }
     }
 
-    /// The values of a key, each of which must be one of `allowed`, as what is beside it.
+    /// Maps the values of a key through `allowed`. Fails on a value that is not listed there.
     pub fn choices<T: Copy>(&self, key: &str, allowed: &[(&str, T)]) -> Result<Vec<T>, String> {
         self.values(key)
             .iter()
@@ -62,9 +62,9 @@ impl Given {
 mod tests {
     use super::*;
 
-    fn parse(filters: &[&str]) -> Result<Given, String> {
+    fn parse(filters: &[&str]) -> Result<ParsedFilters, String> {
         let filters: Vec<_> = filters.iter().map(|&filter| filter.to_owned()).collect();
-        Given::parse(&filters, &["id", "name", "label", "role"])
+        ParsedFilters::parse(&filters, &["id", "name", "label", "role"])
     }
 
     #[test]

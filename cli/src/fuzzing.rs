@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: templates, credentials, and everything that is written as an argument.
+//! Fuzzing entry points for templates, registry credentials and flag values.
 //!
-//! Each function panics when a rule is broken; `seeds` gives inputs that are valid. Only in
-//! builds with the feature `fuzzing`.
+//! Each function panics if an invariant is violated; `seeds` provides valid inputs. Built only
+//! with the `fuzzing` feature.
 
 use std::time::Duration;
 
@@ -10,10 +10,9 @@ use swarm_proto::v1::{NetworkSpec, ServiceSpec};
 
 use crate::output::human;
 use crate::output::template::Template;
-use crate::service::flags;
-use crate::{Command, OfCluster, auth, filter, network, service};
+use crate::{Command, ClusterCommand, auth, filter, flag_values, network, service};
 
-/// A template of `--format`: what can be parsed renders or says why not, and always to the same.
+/// Checks that a `--format` template that parses renders deterministically or returns an error.
 pub fn template(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -32,7 +31,7 @@ pub fn template(data: &[u8]) {
     }
 }
 
-/// `~/.docker/config.json` and an image, with a zero byte between them.
+/// Checks the credential lookup. The input is an image, a zero byte, and a `config.json`.
 pub fn docker_config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -47,7 +46,7 @@ pub fn docker_config(data: &[u8]) {
     }
 }
 
-/// One value: a duration, a size, a mount … The first byte chooses which.
+/// Checks one flag value parser (duration, size, mount …), selected by the first byte.
 pub fn flag_value(data: &[u8]) {
     let Some((&kind, rest)) = data.split_first() else {
         return;
@@ -69,25 +68,25 @@ pub fn flag_value(data: &[u8]) {
         4 => mounts(text),
         5 => ports(text),
         6 => {
-            if let Ok(attachment) = flags::network(text) {
+            if let Ok(attachment) = flag_values::network(text) {
                 assert!(text.is_empty() || !attachment.target.is_empty());
             }
         }
         7 => {
-            if let Ok(preference) = flags::preference(text) {
+            if let Ok(preference) = flag_values::preference(text) {
                 assert!(preference.preference.is_some());
             }
         }
         8 => words(text),
         9 => {
-            if let Ok((key, value)) = flags::key_value(text) {
+            if let Ok((key, value)) = flag_values::key_value(text) {
                 assert!(!key.is_empty());
                 assert!(text == key || text == format!("{key}={value}"));
             }
         }
         10 => {
             let given: Vec<String> = text.split('\n').map(str::to_owned).collect();
-            let _ = filter::Given::parse(&given, &["id", "name", "label"]).map(|it| it.common());
+            let _ = filter::ParsedFilters::parse(&given, &["id", "name", "label"]).map(|it| it.common());
         }
         _ => {
             if let Ok((name, replicas)) = service::scale::parse(text) {
@@ -105,7 +104,7 @@ fn durations(text: &str) {
     assert!(span <= Duration::from_secs(1_000_000_001));
     let shown = human::show_duration(span);
     let again = human::parse_duration(&shown).unwrap_or_else(|error| panic!("{shown}: {error}"));
-    // Shown with 15 digits.
+    // Formatting keeps 15 significant digits.
     let off = again.abs_diff(span);
     assert!(
         off <= Duration::from_nanos(1_000) || off.as_secs_f64() <= span.as_secs_f64() * 1e-12,
@@ -128,14 +127,14 @@ fn sizes(text: &str) {
 }
 
 fn mounts(text: &str) {
-    if let Ok(mount) = flags::mount(text) {
+    if let Ok(mount) = flag_values::mount(text) {
         assert!(!mount.target.is_empty());
         assert!(mount.tmpfs_size_bytes >= 0);
     }
 }
 
 fn ports(text: &str) {
-    if let Ok(ports) = flags::publish(text) {
+    if let Ok(ports) = flag_values::publish(text) {
         assert!(!ports.is_empty() && ports.len() <= 1000);
         for port in ports {
             assert!((1..=65535).contains(&port.target_port), "{text}: {port:?}");
@@ -145,25 +144,25 @@ fn ports(text: &str) {
 }
 
 fn words(text: &str) {
-    let Ok(words) = flags::words(text) else {
+    let Ok(words) = flag_values::words(text) else {
         return;
     };
-    // Quoted again, they are the same words.
+    // Quoting and splitting again yields the same words.
     let quoted: Vec<String> = words
         .iter()
         .map(|word| format!("'{}'", word.replace('\'', "'\\''")))
         .collect();
-    assert_eq!(flags::words(&quoted.join(" ")), Ok(words));
+    assert_eq!(flag_values::words(&quoted.join(" ")), Ok(words));
 }
 
-/// What `service create` with these arguments, one a line, would ask for.
-/// `None`: the arguments are not understood, or want files of this machine.
+/// Returns the spec that `service create` builds from these arguments, given one per line.
+/// Returns `None` if the arguments do not parse or would read local files.
 #[must_use]
 pub fn service_spec(data: &[u8]) -> Option<Result<ServiceSpec, String>> {
     let args = arguments(data, &["service", "create"])?;
     let args = args.into_iter().map(Into::into);
     match crate::arguments::parse(args).ok()?.command {
-        Command::Cluster(OfCluster::Service(service::Command::Create(flags)))
+        Command::Cluster(ClusterCommand::Service(service::Command::Create(flags)))
             if flags.env_file.is_empty() =>
         {
             Some(service::spec::create(&flags))
@@ -172,13 +171,13 @@ pub fn service_spec(data: &[u8]) -> Option<Result<ServiceSpec, String>> {
     }
 }
 
-/// What `network create` with these arguments, one a line, would ask for.
+/// Returns the spec that `network create` builds from these arguments, given one per line.
 #[must_use]
 pub fn network_spec(data: &[u8]) -> Option<Result<NetworkSpec, String>> {
     let args = arguments(data, &["network", "create"])?;
     let args = args.into_iter().map(Into::into);
     match crate::arguments::parse(args).ok()?.command {
-        Command::Cluster(OfCluster::Network(network::Command::Create(flags))) => {
+        Command::Cluster(ClusterCommand::Network(network::Command::Create(flags))) => {
             Some(network::create::spec(&flags))
         }
         _ => None,
@@ -193,7 +192,7 @@ fn arguments(data: &[u8], verb: &[&str]) -> Option<Vec<String>> {
     Some(args)
 }
 
-/// The registry whose credentials go with an image.
+/// Returns the registry whose credentials are used for an image.
 #[must_use]
 pub fn registry(image: &str) -> String {
     auth::registry(image)
@@ -205,7 +204,7 @@ pub mod seeds {
         texts.iter().map(|text| text.as_bytes().to_vec()).collect()
     }
 
-    /// For [`super::template`].
+    /// Returns seeds for [`super::template`].
     #[must_use]
     pub fn template() -> Vec<Vec<u8>> {
         texts(&[
@@ -222,7 +221,7 @@ pub mod seeds {
         ])
     }
 
-    /// For [`super::docker_config`].
+    /// Returns seeds for [`super::docker_config`].
     #[must_use]
     pub fn docker_config() -> Vec<Vec<u8>> {
         texts(&[
@@ -232,7 +231,7 @@ pub mod seeds {
         ])
     }
 
-    /// For [`super::flag_value`].
+    /// Returns seeds for [`super::flag_value`].
     #[must_use]
     pub fn flag_value() -> Vec<Vec<u8>> {
         [
@@ -262,7 +261,7 @@ pub mod seeds {
         .to_vec()
     }
 
-    /// For [`super::service_spec`].
+    /// Returns seeds for [`super::service_spec`].
     #[must_use]
     pub fn service_spec() -> Vec<Vec<u8>> {
         texts(&[
@@ -278,7 +277,7 @@ pub mod seeds {
         ])
     }
 
-    /// For [`super::network_spec`].
+    /// Returns seeds for [`super::network_spec`].
     #[must_use]
     pub fn network_spec() -> Vec<Vec<u8>> {
         texts(&[

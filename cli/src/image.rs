@@ -1,15 +1,15 @@
-//! Images of this node: `images`, `pull`, `load`, `save`, `tag`, `rmi`.
+//! Commands for the images on this node: `images`, `pull`, `load`, `save`, `tag` and `rmi`.
 
 mod archive;
 mod ls;
 pub mod pull;
 
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
 use crate::output::list;
 
-/// What is done with images.
+/// The image commands.
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Images(ls::Images),
@@ -23,9 +23,9 @@ pub enum Command {
 /// Create a tag TARGET_IMAGE that refers to SOURCE_IMAGE
 #[derive(clap::Args, Clone, Debug)]
 pub struct Tag {
-    /// An image of this node
+    /// Name or ID of an image on this node
     source_image: String,
-    /// Its new name
+    /// New name, optionally with a tag
     target_image: String,
 }
 
@@ -35,12 +35,12 @@ pub struct Rmi {
     /// Force removal of the image
     #[arg(short, long)]
     force: bool,
-    /// The images
+    /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, engine: &Engine) -> Result {
     match command {
         Command::Images(flags) => flags.run(engine).await,
@@ -49,7 +49,7 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
         Command::Save(flags) => flags.run(engine).await,
         Command::Tag(flags) => {
             let (repo, tag) = pull::split(&flags.target_image);
-            let call = Call::post(&["images", &flags.source_image, "tag"]);
+            let call = ApiRequest::post(&["images", &flags.source_image, "tag"]);
             engine
                 .call(call.with("repo", repo).some("tag", tag))
                 .await?;
@@ -62,7 +62,7 @@ pub async fn run(command: Command, engine: &Engine) -> Result {
 async fn remove(flags: &Rmi, engine: &Engine) -> Result {
     let mut errors = Vec::new();
     for image in &flags.images {
-        let call = Call::delete(&["images", image]).flag("force", flags.force);
+        let call = ApiRequest::delete(&["images", image]).flag("force", flags.force);
         match engine.call(call).await {
             Ok(gone) => {
                 for step in gone.as_array().into_iter().flatten() {

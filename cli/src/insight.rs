@@ -1,4 +1,4 @@
-//! What people ask when something is wrong: `swarm why`, `status`, `whatif`, `events`, `diff`, `show`.
+//! Diagnostic commands: `why`, `status`, `whatif`, `events`, `audit`, `diff`, `show`, `dashboard`.
 
 mod dashboard;
 mod diff;
@@ -13,21 +13,21 @@ use swarm_proto::v1::ObjectKind;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 
-/// See `swarm --help`.
+/// The diagnostic commands.
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Why(why::Why),
     Status(status::Status),
     Whatif(whatif::Whatif),
     Events(events::Events),
-    /// List who has changed what, and from where: of the last hour unless told otherwise
+    /// List changes made by users, with user name and source address (default: the last hour)
     Audit(events::Events),
     Diff(diff::Diff),
     Show(show::Show),
     Dashboard(dashboard::Dashboard),
 }
 
-/// Does what was asked.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Why(flags) => why::run(flags, daemon).await,
@@ -41,7 +41,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// Kinds that people name.
+/// The object kinds, by their names on the command line.
 const KINDS: [(&str, ObjectKind); 8] = [
     ("service", ObjectKind::Service),
     ("task", ObjectKind::Task),
@@ -53,16 +53,16 @@ const KINDS: [(&str, ObjectKind); 8] = [
     ("cluster", ObjectKind::Cluster),
 ];
 
-/// The kind of this name.
+/// Parses the name of an object kind.
 fn kind(word: &str) -> std::result::Result<ObjectKind, String> {
     let found = KINDS.iter().find(|(known, _)| *known == word);
     found.map(|(_, kind)| *kind).ok_or_else(|| {
         let all: Vec<&str> = KINDS.iter().map(|(word, _)| *word).collect();
-        format!("unknown kind {word:?}: one of {}", all.join(", "))
+        format!("unknown kind {word:?}: it must be one of {}", all.join(", "))
     })
 }
 
-/// "service", for an object of an answer.
+/// Returns the name of an object kind for output, e.g. "service".
 fn word(kind: ObjectKind) -> &'static str {
     kind.word()
 }

@@ -1,9 +1,9 @@
-//! The command line: speaks to swarmd on this machine or on another, and to nothing else.
+//! The `swarm` command-line client. It connects only to swarmd, locally or on a remote node.
 //!
-//! One file per verb. Flags parse into plain data; specs are built from them by
-//! pure functions; errors are one sentence on standard error and exit status 1.
+//! Each command has its own file. Flags parse into plain data, from which pure functions build
+//! specs. A failure prints one sentence to standard error and exits with status 1.
 
-// They would bypass the escaping in `output`.
+// `println!` and `eprintln!` would bypass the escaping in `output`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod arguments;
@@ -17,8 +17,8 @@ mod daemon;
 mod engine;
 mod exec;
 mod failure;
-mod file;
 mod filter;
+mod flag_values;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod image;
@@ -30,12 +30,13 @@ mod output;
 mod pretty;
 mod recovery;
 mod removal;
+mod secret_config;
 mod service;
 mod stack;
+mod task_hint;
 mod tasks;
 mod terminal;
 mod volume;
-mod whereabouts;
 
 use std::process::ExitCode;
 
@@ -47,7 +48,7 @@ use failure::Result;
 use output::Text;
 use swarm_proto::v1::ObjectKind;
 
-/// Runs containers on a cluster of machines
+/// Run containers on a cluster of machines
 #[derive(clap::Parser, Debug)]
 #[command(
     name = "swarm",
@@ -68,14 +69,14 @@ struct Cli {
 #[derive(clap::Subcommand, Debug)]
 enum Command {
     #[command(flatten)]
-    Cluster(OfCluster),
+    Cluster(ClusterCommand),
     Exec(exec::Exec),
     Logs(logs::Logs),
     #[command(flatten)]
     Container(container::Command),
     #[command(flatten)]
     Image(image::Command),
-    /// Manage the volumes of this node
+    /// Manage volumes on this node
     #[command(subcommand)]
     Volume(volume::Command),
     Completion(completion::Completion),
@@ -83,9 +84,9 @@ enum Command {
     Man(completion::Man),
 }
 
-/// What the cluster and its nodes are asked.
+/// The commands that need a gRPC connection to swarmd.
 #[derive(clap::Subcommand, Debug)]
-enum OfCluster {
+enum ClusterCommand {
     Init(cluster::init::Init),
     Join(cluster::join::Join),
     JoinToken(cluster::join_token::JoinToken),
@@ -110,27 +111,27 @@ enum OfCluster {
     /// Manage services
     #[command(subcommand)]
     Service(service::Command),
-    /// Manage stacks: everything of a Compose file at once
+    /// Manage stacks deployed from Compose files
     #[command(subcommand)]
     Stack(stack::Command),
     /// Manage networks
     #[command(subcommand, visible_alias = "net")]
     Network(network::Command),
-    /// Manage secrets: files for services that nobody reads back
+    /// Manage secrets: sensitive files for services, which cannot be read back
     #[command(subcommand)]
-    Secret(file::Command),
-    /// Manage configs: files for services
+    Secret(secret_config::Command),
+    /// Manage configs: configuration files for services
     #[command(subcommand)]
-    Config(file::Command),
-    /// Manage the certificates with which people use the docker command over TLS
+    Config(secret_config::Command),
+    /// Manage client certificates for remote access over TLS
     #[command(subcommand)]
     Cert(cert::Command),
 }
 
-/// The whole program: reads the arguments, does what they say. Returns its exit status.
+/// Parses the arguments, runs the command and returns the exit status.
 #[must_use]
 pub fn main() -> ExitCode {
-    completion::answer();
+    completion::complete_if_requested();
     let cli = match arguments::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
@@ -146,9 +147,9 @@ pub fn main() -> ExitCode {
                 _ => {
                     let usage = arguments::usage(&error);
                     output::eprint(&Text::document(&format!("{usage}\n")));
-                    // 1 would be the container's own.
+                    // For `run`, status 1 could be mistaken for the container's exit status.
                     match usage.contains("swarm run ") {
-                        true => ExitCode::from(container::REFUSED),
+                        true => ExitCode::from(container::EXIT_DAEMON_ERROR),
                         false => ExitCode::FAILURE,
                     }
                 }
@@ -185,35 +186,35 @@ async fn run(cli: Cli) -> Result {
         Command::Volume(command) => volume::run(command, &engine()).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
-        Command::Cluster(command) => of_cluster(command, &Daemon::connect(target).await?).await,
+        Command::Cluster(command) => run_cluster_command(command, &Daemon::connect(target).await?).await,
     }
 }
 
-async fn of_cluster(command: OfCluster, daemon: &Daemon) -> Result {
+async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result {
     match command {
-        OfCluster::Init(flags) => cluster::init::run(flags, daemon).await,
-        OfCluster::Join(flags) => cluster::join::run(flags, daemon).await,
-        OfCluster::JoinToken(flags) => cluster::join_token::run(flags, daemon).await,
-        OfCluster::Leave(flags) => cluster::leave::run(flags, daemon).await,
-        OfCluster::Info(flags) => cluster::info::run(flags, daemon).await,
-        OfCluster::Ca(flags) => cluster::ca::run(flags, daemon).await,
-        OfCluster::Unlock(flags) => cluster::lock::unlock(flags, daemon).await,
-        OfCluster::UnlockKey(flags) => cluster::lock::key(flags, daemon).await,
-        OfCluster::Backup(flags) => recovery::backup::run(flags, daemon).await,
-        OfCluster::Restore(flags) => recovery::restore::run(flags, daemon).await,
-        OfCluster::Recover(flags) => recovery::recover::run(flags, daemon).await,
-        OfCluster::Upgrade(flags) => cluster::upgrade::run(flags, daemon).await,
-        OfCluster::Rebalance(flags) => cluster::rebalance::run(flags, daemon).await,
-        OfCluster::Insight(command) => insight::run(command, daemon).await,
-        OfCluster::Cluster(cluster::Command::Update(flags)) => {
+        ClusterCommand::Init(flags) => cluster::init::run(flags, daemon).await,
+        ClusterCommand::Join(flags) => cluster::join::run(flags, daemon).await,
+        ClusterCommand::JoinToken(flags) => cluster::join_token::run(flags, daemon).await,
+        ClusterCommand::Leave(flags) => cluster::leave::run(flags, daemon).await,
+        ClusterCommand::Info(flags) => cluster::info::run(flags, daemon).await,
+        ClusterCommand::Ca(flags) => cluster::ca::run(flags, daemon).await,
+        ClusterCommand::Unlock(flags) => cluster::lock::unlock(flags, daemon).await,
+        ClusterCommand::UnlockKey(flags) => cluster::lock::key(flags, daemon).await,
+        ClusterCommand::Backup(flags) => recovery::backup::run(flags, daemon).await,
+        ClusterCommand::Restore(flags) => recovery::restore::run(flags, daemon).await,
+        ClusterCommand::Recover(flags) => recovery::recover::run(flags, daemon).await,
+        ClusterCommand::Upgrade(flags) => cluster::upgrade::run(flags, daemon).await,
+        ClusterCommand::Rebalance(flags) => cluster::rebalance::run(flags, daemon).await,
+        ClusterCommand::Insight(command) => insight::run(command, daemon).await,
+        ClusterCommand::Cluster(cluster::Command::Update(flags)) => {
             cluster::update::run(flags, daemon).await
         }
-        OfCluster::Node(command) => node::run(command, daemon).await,
-        OfCluster::Service(command) => service::run(command, daemon).await,
-        OfCluster::Stack(command) => stack::run(command, daemon).await,
-        OfCluster::Network(command) => network::run(command, daemon).await,
-        OfCluster::Secret(command) => file::run(command, ObjectKind::Secret, daemon).await,
-        OfCluster::Config(command) => file::run(command, ObjectKind::Config, daemon).await,
-        OfCluster::Cert(command) => cert::run(command, daemon).await,
+        ClusterCommand::Node(command) => node::run(command, daemon).await,
+        ClusterCommand::Service(command) => service::run(command, daemon).await,
+        ClusterCommand::Stack(command) => stack::run(command, daemon).await,
+        ClusterCommand::Network(command) => network::run(command, daemon).await,
+        ClusterCommand::Secret(command) => secret_config::run(command, ObjectKind::Secret, daemon).await,
+        ClusterCommand::Config(command) => secret_config::run(command, ObjectKind::Config, daemon).await,
+        ClusterCommand::Cert(command) => cert::run(command, daemon).await,
     }
 }

@@ -1,4 +1,4 @@
-//! `swarm logs`: the output of a container of this node, a person's own or a task's.
+//! `swarm logs`: prints the output of a standalone container or a task on this node.
 
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
@@ -17,23 +17,25 @@ use tokio::sync::oneshot;
 use crate::daemon::Daemon;
 use crate::engine::Target;
 use crate::engine::session::Frames;
-use crate::engine::{Call, Engine, Resolved};
+use crate::engine::{ApiRequest, Engine, Resolved};
 use crate::failure::Result;
 use crate::output;
 use crate::output::human::{now, parse_time};
-use crate::terminal::{Piece, write};
-use crate::whereabouts;
+use crate::terminal::{Chunk, write};
+use crate::task_hint;
 
-/// Fetch the logs of a container of this node, also of a task that has ended
+/// Fetch the logs of a container or task on this node, including stopped tasks
 #[derive(clap::Args, Debug)]
 pub struct Logs {
     /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Show logs since timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes)
+    /// Show logs since timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42
+    /// minutes)
     #[arg(long)]
     since: Option<String>,
-    /// Show logs before a timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes)
+    /// Show logs before a timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42
+    /// minutes)
     #[arg(long)]
     until: Option<String>,
     /// Number of lines to show from the end of the logs, or "all"
@@ -45,12 +47,13 @@ pub struct Logs {
     /// Show extra details provided to logs
     #[arg(long)]
     details: bool,
-    /// The container; or a task: its ID, a prefix of it, its name ("web.1"), or that of a service with one task here
+    /// Container, task (ID, ID prefix, or name such as "web.1"), or service with one task on this
+    /// node
     #[arg(value_name = "CONTAINER")]
     task: String,
 }
 
-/// How many lines; `None` = all. Docker takes a negative number for all.
+/// Parses `--tail` into a line count; `None` for "all" or, as in Docker, a negative number.
 pub fn tail(text: &str) -> Result<Option<u64>> {
     match text.parse::<i64>() {
         Ok(number) => Ok(u64::try_from(number).ok()),
@@ -61,12 +64,12 @@ pub fn tail(text: &str) -> Result<Option<u64>> {
     }
 }
 
-/// As the engine reads a time: "1700000000.000000001".
+/// Formats a timestamp for the Docker API, e.g. "1700000000.000000001".
 pub fn in_seconds(at: &prost_types::Timestamp) -> String {
     format!("{}.{:09}", at.seconds, at.nanos)
 }
 
-/// Prints what the container wrote, to the same streams.
+/// Prints the container's stdout and stderr to the corresponding local streams.
 pub async fn run(flags: Logs, target: &Target) -> Result {
     let time = |flag: &str, text: &Option<String>| {
         let text = text.as_deref();
@@ -91,28 +94,28 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
     let daemon = &Daemon::connect(target).await?;
     let mut stream = match daemon.local().logs(request).await {
         Ok(stream) => stream.into_inner(),
-        Err(status) => return Err(whereabouts::explain(status, &flags.task, daemon).await),
+        Err(status) => return Err(task_hint::add_to_error(status, &flags.task, daemon).await),
     };
     let mut printer = Printer {
         timestamps: flags.timestamps,
-        within: [false; 2],
+        mid_line: [false; 2],
     };
-    let mut unread = pin!(until_unread());
+    let mut closed = pin!(stdout_closed());
     let mut any = false;
     loop {
         let message = tokio::select! {
             message = stream.message() => message?,
-            // `swarm logs -f web | grep -m 1 ready` is not to wait for the line after it.
-            () = &mut unread, if flags.follow => None,
+            // `swarm logs -f web | grep -m 1 ready` must exit without waiting for another line.
+            () = &mut closed, if flags.follow => None,
         };
         let Some(message) = message else {
-            if !any && let Some(hint) = whereabouts::running(&flags.task, daemon).await {
-                output::warn(&format!("{} has no output here: {hint}", flags.task));
+            if !any && let Some(hint) = task_hint::if_remote(&flags.task, daemon).await {
+                output::warn(&format!("{} has no logs on this node: {hint}", flags.task));
             }
             return Ok(());
         };
         any |= !message.lines.is_empty();
-        // Runs of one stream are written at once.
+        // Batch consecutive lines of the same stream into one write.
         for run in message.lines.chunk_by(|a, b| a.stderr == b.stderr) {
             let text = printer.text(run);
             show(run[0].stderr, &text)?;
@@ -123,7 +126,7 @@ pub async fn run(flags: Logs, target: &Target) -> Result {
 async fn of_container(flags: &Logs, request: &LogsRequest, tty: bool, engine: &Engine) -> Result {
     let tail = request.tail.map(|lines| lines.to_string());
     let time = |at: Option<&prost_types::Timestamp>| at.map(in_seconds);
-    let call = Call::get(&["containers", &flags.task, "logs"])
+    let call = ApiRequest::get(&["containers", &flags.task, "logs"])
         .with("stdout", "1")
         .with("stderr", "1")
         .flag("follow", flags.follow)
@@ -133,13 +136,13 @@ async fn of_container(flags: &Logs, request: &LogsRequest, tty: bool, engine: &E
         .some("since", time(request.since.as_ref()).as_deref())
         .some("until", time(request.until.as_ref()).as_deref());
     let mut log = Log::open(engine, call, flags.follow, tty).await?;
-    while let Some(piece) = log.next().await? {
-        show(piece.stderr, &piece.data)?;
+    while let Some(chunk) = log.next().await? {
+        show(chunk.stderr, &chunk.data)?;
     }
     Ok(())
 }
 
-/// To our own stream of that kind.
+/// Writes log bytes to standard output or standard error.
 pub fn show(stderr: bool, text: &[u8]) -> Result {
     match stderr {
         true => drop(std::io::stderr().lock().write_all(text)),
@@ -148,86 +151,87 @@ pub fn show(stderr: bool, text: &[u8]) -> Result {
     Ok(())
 }
 
-/// Output that the engine keeps, as it comes.
+/// A log stream from the Docker API.
 pub struct Log {
     body: Incoming,
     frames: Frames,
-    /// Ends when nobody reads ours any more: `swarm logs -f web | grep -m 1 ready` is not to wait for the line after it.
-    unread: BoxFuture<'static, ()>,
+    /// Completes when standard output is closed, so that `swarm logs -f web | grep -m 1 ready`
+    /// exits without waiting for another line.
+    closed: BoxFuture<'static, ()>,
 }
 
 impl Log {
-    /// `call` asks for it. Of a terminal it has no frames.
-    pub async fn open(engine: &Engine, call: Call, follow: bool, tty: bool) -> Result<Self> {
+    /// Sends `call` and opens its log stream. The log of a container with a TTY is unframed.
+    pub async fn open(engine: &Engine, call: ApiRequest, follow: bool, tty: bool) -> Result<Self> {
         Ok(Self {
             body: engine.stream(call).await?.into_body(),
             frames: Frames::new(!tty),
-            unread: match follow {
-                true => until_unread().boxed(),
+            closed: match follow {
+                true => stdout_closed().boxed(),
                 false => std::future::pending().boxed(),
             },
         })
     }
 
-    /// The next piece of a line; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Piece>> {
+    /// Returns the next chunk of a line; `None` at the end of the log.
+    pub async fn next(&mut self) -> Result<Option<Chunk>> {
         loop {
-            if let Some(piece) = self.frames.next() {
-                return Ok(Some(piece));
+            if let Some(chunk) = self.frames.next() {
+                return Ok(Some(chunk));
             }
             let frame = tokio::select! {
                 frame = self.body.frame() => frame,
-                () = &mut self.unread => None,
+                () = &mut self.closed => None,
             };
             let Some(frame) = frame else {
                 return Ok(None);
             };
-            let frame = frame.map_err(|error| format!("the log breaks off: {error}"))?;
+            let frame = frame.map_err(|error| format!("cannot read the log stream: {error}"))?;
             let data = frame.into_data().unwrap_or_default();
             self.frames.read.extend_from_slice(&data);
         }
     }
 
-    /// The last piece was the end of its line.
-    pub fn is_between(&self) -> bool {
-        self.frames.is_between()
+    /// Returns whether the last chunk completed its line.
+    pub fn at_frame_boundary(&self) -> bool {
+        self.frames.at_frame_boundary()
     }
 }
 
-/// Returns when nobody reads standard output any more. A file always counts as read; a terminal until it is closed.
-#[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
-async fn until_unread() {
-    let (tell, told) = oneshot::channel();
-    // A thread of the runtime would hold up the end of the program.
+/// Waits until the reader of standard output closes it. Never returns if the output is a file.
+#[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
+async fn stdout_closed() {
+    let (sender, receiver) = oneshot::channel();
+    // Not `spawn_blocking`: the runtime would wait for that thread at exit.
     std::thread::spawn(move || {
         let out = std::io::stdout();
-        // Without any event asked for, only an error is told: the reader has closed its end.
+        // With no events requested, poll returns only on an error or hangup: the reader has closed.
         let mut watched = [PollFd::new(out.as_fd(), PollFlags::empty())];
         while let Err(Errno::EINTR) = poll(&mut watched, PollTimeout::NONE) {}
-        let _ = tell.send(());
+        let _ = sender.send(());
     });
-    let _ = told.await;
+    let _ = receiver.await;
 }
 
 struct Printer {
     timestamps: bool,
-    /// By stream: the last piece was no whole line.
-    within: [bool; 2],
+    /// For stdout and stderr: whether the last chunk ended in the middle of a line.
+    mid_line: [bool; 2],
 }
 
 impl Printer {
     fn text(&mut self, lines: &[LogLine]) -> Vec<u8> {
         let mut text = Vec::with_capacity(lines.iter().map(|line| line.data.len() + 40).sum());
         for line in lines {
-            let within = &mut self.within[usize::from(line.stderr)];
-            if self.timestamps && !*within {
+            let mid_line = &mut self.mid_line[usize::from(line.stderr)];
+            if self.timestamps && !*mid_line {
                 let at = line.timestamp.unwrap_or_default();
                 let at = Timestamp::new(at.seconds, at.nanos).unwrap_or_default();
-                // Always as long, so that lines stand below each other. Writing to a vector cannot fail.
+                // Fixed width, so that lines align. Writing to a vector cannot fail.
                 let _ = write!(text, "{at:.9} ");
             }
             text.extend_from_slice(&line.data);
-            *within = !line.data.ends_with(b"\n");
+            *mid_line = !line.data.ends_with(b"\n");
         }
         text
     }
@@ -238,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_in_pieces_has_one_timestamp() {
+    fn a_line_split_into_chunks_has_one_timestamp() {
         let line = |stderr, data: &str| LogLine {
             stderr,
             timestamp: Some(prost_types::Timestamp {
@@ -249,7 +253,7 @@ mod tests {
         };
         let mut printer = Printer {
             timestamps: true,
-            within: [false; 2],
+            mid_line: [false; 2],
         };
         let first = printer.text(&[line(false, "long "), line(true, "other\n")]);
         let text = [

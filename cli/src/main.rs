@@ -1,4 +1,4 @@
-//! The program `swarm`. Everything is in the library beside it, which the fuzz targets link too.
+//! The `swarm` binary. All code is in the library, so that the fuzz targets can link it too.
 
 use std::process::ExitCode;
 

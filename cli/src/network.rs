@@ -30,7 +30,7 @@ pub enum Command {
     Update(update::Update),
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Check(flags) => check::run(flags, daemon).await,
@@ -45,11 +45,11 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// What this node holds.
+/// Lists the networks that exist on this node.
 async fn local(daemon: &Daemon) -> Result<Vec<LocalNetwork>> {
-    let answer = daemon
+    let response = daemon
         .local()
         .list_local_networks(ListLocalNetworksRequest {})
         .await?;
-    Ok(answer.into_inner().networks)
+    Ok(response.into_inner().networks)
 }

@@ -36,7 +36,7 @@ pub enum Command {
     Update(update::Update),
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Demote(nodes) => promote::demote(nodes, daemon).await,
@@ -51,10 +51,10 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// Others may change the node between our read and our write.
+/// Maximum number of attempts when an update conflicts with a concurrent change.
 const ATTEMPTS: u32 = 5;
 
-/// A node by reference; "self" is the node that is spoken to.
+/// Fetches a node by name or ID; "self" is the node that the CLI is connected to.
 pub async fn get(daemon: &Daemon, reference: &str) -> Result<Node> {
     let reference = match reference {
         "self" => daemon.info().await?.node_id,
@@ -64,8 +64,8 @@ pub async fn get(daemon: &Daemon, reference: &str) -> Result<Node> {
     Ok(daemon.control().get_node(request).await?.into_inner())
 }
 
-/// Reads a node, makes its new spec, writes it; again when somebody else was
-/// faster. No new spec: nothing is written.
+/// Updates a node's spec by read-modify-write, retrying on a version conflict. Writes nothing if
+/// `new` returns `None`. Returns whether the spec was written.
 pub async fn change(
     daemon: &Daemon,
     reference: &str,

@@ -1,4 +1,4 @@
-//! What people and programs read: tables, templates, JSON in Docker's shape.
+//! Output formatting: tables, Go templates and Docker-compatible JSON.
 //!
 //! Everything except containers' streams and archives is printed through this module, which escapes
 //! control characters. Output of several lines is a [`Text`], built line by line.
@@ -16,7 +16,7 @@ use crate::failure::{Failure, Result};
 
 pub use text::Text;
 
-/// Writes to standard output. A reader that has gone (`| head`) ends the command quietly.
+/// Writes to standard output. A closed pipe (`| head`) ends the command without an error.
 pub fn print(text: &Text) -> Result {
     write(text)
 }
@@ -40,7 +40,7 @@ pub fn lines<S: AsRef<str>>(lines: impl IntoIterator<Item = S>) -> Result {
     print(&lines.into_iter().collect())
 }
 
-/// Writes a value that was selected with `inspect --format`. Scripts get it unchanged; a terminal gets it escaped.
+/// Writes a value selected with `inspect --format`: escaped on a terminal, otherwise unchanged.
 pub fn value(text: &str) -> Result {
     let text = format!("{text}\n");
     match std::io::stdout().is_terminal() {
@@ -67,7 +67,7 @@ pub fn warn(text: &str) {
     eprint(&Text::from_iter([text]));
 }
 
-/// Warns, and asks whether to go on.
+/// Prints a warning and prompts for confirmation. Returns whether the user confirmed.
 pub fn confirmed(warning: &str) -> Result<bool> {
     print(&Text::document(&format!(
         "{warning}\nAre you sure you want to continue? [y/N] "
@@ -77,7 +77,7 @@ pub fn confirmed(warning: &str) -> Result<bool> {
     Ok(read.is_ok() && answer.trim().eq_ignore_ascii_case("y"))
 }
 
-/// The first twelve characters of an ID.
+/// Returns the first twelve characters of an ID.
 pub fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }

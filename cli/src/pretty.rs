@@ -1,30 +1,30 @@
-//! `inspect --pretty`: a label, tabs, a value. Pure.
+//! Formats the output of `inspect --pretty` as tab-separated labels and values. Pure.
 
 use std::collections::BTreeMap;
 
 use crate::output::Text;
 
-/// Text that grows line by line.
+/// A builder for `--pretty` output.
 #[derive(Debug, Default)]
 pub struct Pretty(Text);
 
 impl Pretty {
-    /// Empty.
+    /// Creates an empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// `Label:<TAB>value`
+    /// Appends `Label:<TAB>value`.
     pub fn put(&mut self, label: &str, value: &str) {
         self.field(&format!("{label}:"), label.len() < 7, value);
     }
 
-    /// A label that lines below belong to.
+    /// Appends a section heading.
     pub fn head(&mut self, label: &str) {
         self.line(&format!("{label}:"));
     }
 
-    /// A line below a head.
+    /// Appends an indented field. A leading tab in `label` indents it one level further.
     pub fn indented(&mut self, label: &str, value: &str) {
         let is_short = label.trim_start().len() < 6;
         let label = match label.strip_prefix('\t') {
@@ -41,14 +41,14 @@ impl Pretty {
         }
     }
 
-    /// A line below a head, unless it has no value.
+    /// Appends an indented field, unless its value is empty.
     pub fn indented_some(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.indented(label, value);
         }
     }
 
-    /// Labels, unless there are none.
+    /// Appends a section of labels, unless there are none.
     pub fn labels(&mut self, label: &str, labels: &BTreeMap<String, String>) {
         if labels.is_empty() {
             return;
@@ -69,7 +69,7 @@ impl Pretty {
         self.0.tabbed(fields);
     }
 
-    /// The whole.
+    /// Returns the finished text.
     pub fn done(self) -> Text {
         self.0
     }

@@ -1,4 +1,4 @@
-//! `swarm backup | restore | recover`
+//! `swarm backup`, `swarm restore` and `swarm recover`.
 
 pub mod backup;
 pub mod recover;
@@ -11,17 +11,18 @@ use std::path::PathBuf;
 use swarm_proto::v1::NodeAddresses;
 
 use crate::failure::Result;
-use crate::terminal::ask_secret;
+use crate::terminal::prompt_secret;
 
 #[derive(clap::Args, Debug)]
 struct Passphrase {
-    /// Take the passphrase from the first line of a file (default: $SWARM_PASSPHRASE, the terminal, or standard input)
+    /// Read the passphrase from the first line of a file (default: $SWARM_PASSPHRASE, the terminal,
+    /// or STDIN)
     #[arg(long)]
     passphrase_file: Option<PathBuf>,
 }
 
 impl Passphrase {
-    /// One that `is_new` is typed twice.
+    /// Obtains the passphrase. If `is_new`, a terminal prompts twice for confirmation.
     fn get(&self, is_new: bool) -> Result<String> {
         let passphrase = match (&self.passphrase_file, std::env::var("SWARM_PASSPHRASE")) {
             (Some(path), _) => {
@@ -31,9 +32,9 @@ impl Passphrase {
             }
             (None, Ok(given)) => given,
             (None, Err(_)) => {
-                let typed = ask_secret("Passphrase: ")?;
-                if is_new && std::io::stdin().is_terminal() && typed != ask_secret("Once more: ")? {
-                    return Err("the passphrases differ".into());
+                let typed = prompt_secret("Passphrase: ")?;
+                if is_new && std::io::stdin().is_terminal() && typed != prompt_secret("Confirm passphrase: ")? {
+                    return Err("the passphrases do not match".into());
                 }
                 typed
             }
@@ -68,7 +69,7 @@ impl From<Addresses> for NodeAddresses {
     }
 }
 
-/// "1 network, 2 services"
+/// Formats object counts, e.g. "1 network, 2 services".
 fn counted(objects: &BTreeMap<String, u64>) -> String {
     let there = objects.iter().filter(|(_, count)| **count > 0);
     let parts: Vec<String> = there

@@ -1,4 +1,4 @@
-//! What `rm` of every noun does: each argument in turn, echoed when it is gone.
+//! The loop shared by the `rm` subcommands of swarm objects.
 
 use tonic::Status;
 
@@ -6,7 +6,7 @@ use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::list;
 
-/// Removes each, and goes on after one that cannot be removed.
+/// Removes each object and prints its reference. Errors are reported at the end.
 pub async fn each(
     references: &[String],
     remove: impl AsyncFn(String) -> std::result::Result<(), Status>,

@@ -1,5 +1,6 @@
 //! `swarm service …`
 
+pub mod autoscale;
 mod common;
 pub(crate) mod create;
 mod files;
@@ -9,7 +10,6 @@ pub(crate) mod host;
 mod host_flags;
 pub(crate) mod image;
 mod inspect;
-pub mod load;
 mod logs;
 pub(crate) mod ls;
 pub(crate) mod progress;
@@ -45,7 +45,7 @@ pub enum Command {
     Update(Box<update::Update>),
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Create(flags) => create::run(*flags, daemon).await,
@@ -62,7 +62,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// Others may change the service between our read and our write.
+/// Maximum number of attempts when an update conflicts with a concurrent change.
 const ATTEMPTS: u32 = 5;
 
 pub(crate) async fn get(daemon: &Daemon, reference: &str) -> Result<Service> {
@@ -72,7 +72,7 @@ pub(crate) async fn get(daemon: &Daemon, reference: &str) -> Result<Service> {
     Ok(daemon.control().get_service(request).await?.into_inner())
 }
 
-/// Reads a service, makes its new spec, writes it; again when somebody else was faster.
+/// Updates a service's spec by read-modify-write, retrying on a version conflict.
 async fn change(
     daemon: &Daemon,
     reference: &str,

@@ -10,15 +10,15 @@ use swarm_proto::v1::{Filters, ListServicesRequest, ListTasksRequest, Service};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::tasks::{self, TaskList};
 
-/// The label that says to which stack an object belongs.
+/// The label that names an object's stack.
 pub(crate) const NAMESPACE: &str = "com.docker.stack.namespace";
-/// The label with the image as it stands in the file.
+/// The label that records the image reference as written in the Compose file.
 pub(crate) const IMAGE: &str = "com.docker.stack.image";
 
-/// Manage stacks: the services, networks, secrets and configs of a Compose file
+/// Manage stacks deployed from Compose files
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Config(deploy::Config),
@@ -34,7 +34,7 @@ pub enum Command {
     Undo(deploy::Undo),
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, daemon: &Daemon) -> Result {
     match command {
         Command::Config(flags) => deploy::config(&flags),
@@ -48,7 +48,7 @@ pub async fn run(command: Command, daemon: &Daemon) -> Result {
     }
 }
 
-/// The services of a stack, by ID.
+/// Returns the services of a stack, keyed by ID.
 async fn services_of(daemon: &Daemon, stack: &str) -> Result<BTreeMap<String, Service>> {
     let request = ListServicesRequest {
         filters: Some(Filters {
@@ -73,12 +73,12 @@ fn nothing_in(stack: &str) -> String {
 pub struct Ps {
     #[command(flatten)]
     list: TaskList,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
 async fn ps(flags: Ps, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.list.filter, tasks::FILTERS)?;
+    let given = ParsedFilters::parse(&flags.list.filter, tasks::FILTERS)?;
     let services = services_of(daemon, &flags.stack).await?;
     if services.is_empty() {
         return Err(nothing_in(&flags.stack).into());

@@ -1,4 +1,4 @@
-//! Lists of tasks, as `service ps` and `node ps` show them.
+//! The task table of `service ps`, `node ps` and `stack ps`, and warnings about published ports.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,14 +14,14 @@ use swarm_proto::v1::{
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{self, human, short};
 
-/// Characters of an error in the table.
+/// Number of characters of an error shown in the table.
 const ERROR_SHOWN: usize = 30;
 
-/// Flags of every list of tasks.
+/// The flags shared by all task lists.
 #[derive(clap::Args, Debug)]
 pub struct TaskList {
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub struct TaskList {
     pub no_resolve: bool,
 }
 
-/// The filters of every list of tasks.
+/// The filter keys shared by all task lists.
 pub const FILTERS: &[&str] = &[
     "id",
     "name",
@@ -60,8 +60,8 @@ const COLUMNS: Columns = &[
     ("Ports", "PORTS"),
 ];
 
-/// The request for what the filters say.
-pub fn request(given: &Given) -> std::result::Result<ListTasksRequest, String> {
+/// Builds the list request for the given filters.
+pub fn request(given: &ParsedFilters) -> std::result::Result<ListTasksRequest, String> {
     let states = given.choices(
         "desired-state",
         &[
@@ -72,7 +72,7 @@ pub fn request(given: &Given) -> std::result::Result<ListTasksRequest, String> {
             ("ready", TaskState::Ready),
         ],
     )?;
-    // Shown as one: both are to start later.
+    // The desired states Pending and Ready are both shown as "Ready": the task starts later.
     let waiting = states.contains(&TaskState::Ready);
     let states = states
         .into_iter()
@@ -86,11 +86,11 @@ pub fn request(given: &Given) -> std::result::Result<ListTasksRequest, String> {
     })
 }
 
-/// Asks for tasks and prints them.
+/// Fetches the tasks and prints them.
 pub async fn show(
     daemon: &Daemon,
     mut request: ListTasksRequest,
-    given: &Given,
+    given: &ParsedFilters,
     flags: &TaskList,
     services: &BTreeMap<String, Service>,
 ) -> Result {
@@ -130,14 +130,14 @@ pub async fn show(
     }
     let rows = rows(tasks, &hosts, flags.no_trunc, human::now());
     list::show(&flags.format, COLUMNS, &rows)?;
-    // Whoever reads a table; not a program.
+    // Warn only with the default table; other formats are for scripts.
     if !flags.format.quiet && flags.format.format.is_none() {
         taken.iter().for_each(|text| output::warn(text));
     }
     Ok(())
 }
 
-/// What is wrong with the published ports of a service that runs: a sentence each.
+/// Returns a warning for each published port of a service that is not open where it should be.
 pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<String>> {
     let nodes = daemon.nodes(ListNodesRequest::default()).await?;
     let mut found: Vec<String> = (nodes.iter())
@@ -158,7 +158,7 @@ pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<Stri
         };
         if !nodes.iter().any(has) {
             found.push(format!(
-                "port {}/{} is open on no node: none has an IP address as label {label}: swarm node update --label-add {label}=ADDRESS NODE",
+                "port {}/{} is not open on any node: no node has an IP address in its label {label}; set it with swarm node update --label-add {label}=ADDRESS NODE",
                 port.published_port,
                 port.protocol().word()
             ));
@@ -167,14 +167,14 @@ pub async fn closed_ports(service: &Service, daemon: &Daemon) -> Result<Vec<Stri
     Ok(found)
 }
 
-/// Published ports of a service that a node does not serve, because another program has them.
+/// Returns a warning for each published port that another program already uses on `node`.
 fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
     let host = (node.description.as_ref()).map_or("", |description| &description.hostname);
     let ports = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     let ports = ports.filter(|port| port.publish_mode() == PublishMode::Ingress);
     let found = ports.filter_map(|port| {
         Some(format!(
-            "port {}/{} is not open on node {host}: {} has it",
+            "port {}/{} is not open on node {host}: it is in use by {}",
             port.published_port,
             port.protocol().word(),
             node.program_at(port)?.holder()
@@ -183,7 +183,7 @@ fn taken_ports(service: &Service, node: &Node) -> Vec<String> {
     found.collect()
 }
 
-/// The task is what the service's spec asks for now.
+/// Returns whether the task matches the service's current spec.
 pub fn up_to_date(task: &Task, service: &Service) -> bool {
     if task.spec_version == service.spec_version {
         return true;
@@ -195,16 +195,16 @@ pub fn up_to_date(task: &Task, service: &Service) -> bool {
     same_container(have, want)
 }
 
-/// An image without its digest, unless it has nothing else.
-pub fn shown_image(image: &str, whole: bool) -> String {
+/// Strips the digest from an image reference, unless `no_trunc` is set.
+pub fn shown_image(image: &str, no_trunc: bool) -> String {
     match image.split_once('@') {
-        Some((name, _)) if !whole => name.to_owned(),
+        Some((name, _)) if !no_trunc => name.to_owned(),
         _ => image.to_owned(),
     }
 }
 
-/// Why the task has ended or waits.
-pub fn trouble(task: &Task) -> String {
+/// Returns the reason that the task has failed or is waiting; empty if there is none.
+pub fn task_error(task: &Task) -> String {
     let Some(status) = &task.status else {
         return String::new();
     };
@@ -218,7 +218,7 @@ pub fn trouble(task: &Task) -> String {
     }
 }
 
-/// When a task starts that is held back between two restarts; empty if it is not.
+/// Describes the remaining restart back-off of a task; empty if there is none.
 fn starts_later(task: &Task, now: Duration) -> String {
     let at = task
         .not_before
@@ -228,7 +228,7 @@ fn starts_later(task: &Task, now: Duration) -> String {
     let left = at.saturating_sub(now);
     match held && !left.is_zero() {
         true => format!(
-            "starts in {}s: restart {} in a row",
+            "starts in {}s: consecutive restart {}",
             left.as_secs() + 1,
             task.restarts
         ),
@@ -239,10 +239,10 @@ fn starts_later(task: &Task, now: Duration) -> String {
 fn rows(
     mut tasks: Vec<Task>,
     hosts: &BTreeMap<String, String>,
-    whole: bool,
+    no_trunc: bool,
     now: Duration,
 ) -> Vec<Row> {
-    let place = |task: &Task| {
+    let slot_key = |task: &Task| {
         let name = task
             .service_annotations
             .as_ref()
@@ -263,15 +263,15 @@ fn rows(
         let at = meta.created_at.unwrap_or_default();
         (at.seconds, at.nanos, meta.version.unwrap_or_default().index)
     };
-    tasks.sort_by(|a, b| place(a).cmp(&place(b)).then(created(b).cmp(&created(a))));
+    tasks.sort_by(|a, b| slot_key(a).cmp(&slot_key(b)).then(created(b).cmp(&created(a))));
     let mut before = None;
     tasks
         .iter()
         .map(|task| {
-            let here = place(task);
+            let here = slot_key(task);
             let older = before.as_ref() == Some(&here);
             before = Some(here);
-            row(task, hosts, whole, older, now)
+            row(task, hosts, no_trunc, older, now)
         })
         .collect()
 }
@@ -279,7 +279,7 @@ fn rows(
 fn row(
     task: &Task,
     hosts: &BTreeMap<String, String>,
-    whole: bool,
+    no_trunc: bool,
     older: bool,
     now: Duration,
 ) -> Row {
@@ -287,39 +287,39 @@ fn row(
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let image = container.map_or("", |container| &container.image);
     let name = task_short_name(task);
-    let mut error = trouble(task);
+    let mut error = task_error(task);
     if error.is_empty() {
         error = starts_later(task, now);
     }
-    if !whole && error.chars().count() > ERROR_SHOWN {
+    if !no_trunc && error.chars().count() > ERROR_SHOWN {
         error = error.chars().take(ERROR_SHOWN - 1).chain(['…']).collect();
     }
     if !error.is_empty() {
         error = format!("\"{error}\"");
     }
-    let id = if whole { &task.id } else { short(&task.id) };
+    let id = if no_trunc { &task.id } else { short(&task.id) };
     Row::new([
         (
             "CurrentState",
             match &status.timestamp {
                 Some(at) => format!(
                     "{} {}",
-                    capital(task_state::name(status.state())),
+                    capitalize(task_state::name(status.state())),
                     human::ago(Some(at), now)
                 ),
-                None => capital(task_state::name(status.state())),
+                None => capitalize(task_state::name(status.state())),
             },
         ),
         (
             "DesiredState",
-            capital(task_state::name(match task.shown_desired_state() {
+            capitalize(task_state::name(match task.shown_desired_state() {
                 TaskState::Pending => TaskState::Ready,
                 other => other,
             })),
         ),
         ("Error", error),
         ("ID", id.to_owned()),
-        ("Image", shown_image(image, whole)),
+        ("Image", shown_image(image, no_trunc)),
         ("Name", if older { format!(" \\_ {name}") } else { name }),
         (
             "Node",
@@ -359,8 +359,8 @@ fn host_ports(task: &Task, reported: &[PortConfig]) -> String {
     shown.join(",")
 }
 
-/// "Running"
-pub fn capital(text: &str) -> String {
+/// Capitalises the first letter.
+pub fn capitalize(text: &str) -> String {
     let mut chars = text.chars();
     chars
         .next()
@@ -432,15 +432,15 @@ mod tests {
     }
 
     #[test]
-    fn a_task_that_waits_says_why() {
+    fn a_pending_task_shows_its_reason() {
         let mut waiting = task("a", 1, 1, TaskState::Pending, "");
         waiting.status.as_mut().unwrap().reason = Some(Reason {
             message: "no suitable node".to_owned(),
             ..Reason::default()
         });
-        assert_eq!(trouble(&waiting), "no suitable node");
+        assert_eq!(task_error(&waiting), "no suitable node");
         waiting.status.as_mut().unwrap().state = TaskState::Running.into();
-        assert_eq!(trouble(&waiting), "");
+        assert_eq!(task_error(&waiting), "");
     }
 
     #[test]

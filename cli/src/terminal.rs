@@ -1,4 +1,4 @@
-//! This program's own terminal and standard streams, while a process in a container uses them.
+//! The CLI's terminal and standard streams, while they are attached to a process in a container.
 
 use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -9,16 +9,16 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::failure::{Failure, Result};
 
-/// Pieces on their way in each direction.
+/// Number of chunks buffered in each direction.
 const QUEUE: usize = 4;
-/// Largest piece of input, in bytes: what a pipe holds.
-const PIECE: usize = 64 << 10;
+/// Maximum size of an input chunk, in bytes: the default capacity of a pipe.
+const CHUNK_MAX: usize = 64 << 10;
 
-/// A terminal in raw mode, until dropped.
+/// A guard that keeps the terminal in raw mode until it is dropped.
 pub struct Raw(Termios);
 
 impl Raw {
-    /// What is typed comes as it is, also Ctrl-C. `None`: standard input is no terminal.
+    /// Enters raw mode, in which even Ctrl-C is plain input. `None` if stdin is not a terminal.
     pub fn enter() -> Option<Self> {
         let stdin = std::io::stdin();
         let before = termios::tcgetattr(stdin.as_fd()).ok()?;
@@ -35,13 +35,13 @@ impl Drop for Raw {
     }
 }
 
-/// Rows and columns.
+/// Returns the terminal size as rows and columns.
 pub fn size() -> Option<(u16, u16)> {
     let (width, height) = terminal_size::terminal_size()?;
     Some((height.0, width.0))
 }
 
-/// Refuses a terminal for a process whose input is a pipe or a file.
+/// Rejects an interactive TTY session if standard input is not a terminal.
 pub fn check(tty: bool, interactive: bool) -> Result {
     match tty && interactive && !std::io::stdin().is_terminal() {
         true => Err("the input device is not a TTY".into()),
@@ -49,22 +49,22 @@ pub fn check(tty: bool, interactive: bool) -> Result {
     }
 }
 
-/// What comes from standard input. Closed at its end.
-#[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
+/// Returns a channel of chunks read from standard input. The channel closes at EOF.
+#[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
 pub fn input() -> mpsc::Receiver<Bytes> {
-    let (pieces, queue) = mpsc::channel(QUEUE);
-    // A thread of its own: reading a terminal cannot be called off. It ends with the process.
+    let (chunks, queue) = mpsc::channel(QUEUE);
+    // A dedicated thread, because a terminal read cannot be cancelled. It ends with the process.
     std::thread::spawn(move || {
         let mut stdin = std::io::stdin().lock();
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_MAX];
         loop {
             let length = match stdin.read(&mut buffer) {
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
                 Ok(0) | Err(_) => return,
                 Ok(length) => length,
             };
-            let piece = Bytes::copy_from_slice(&buffer[..length]);
-            if pieces.blocking_send(piece).is_err() {
+            let chunk = Bytes::copy_from_slice(&buffer[..length]);
+            if chunks.blocking_send(chunk).is_err() {
                 return;
             }
         }
@@ -72,51 +72,51 @@ pub fn input() -> mpsc::Receiver<Bytes> {
     queue
 }
 
-/// A piece of what a process has written.
+/// A chunk of a process's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Piece {
-    /// To standard error.
+pub struct Chunk {
+    /// Whether the chunk belongs to standard error.
     pub stderr: bool,
-    /// As it came.
+    /// The raw bytes.
     pub data: Bytes,
 }
 
-/// A thread that writes what a process says: whoever reads it may be slow, and must not hold up anything else.
+/// Writes process output on a dedicated thread, so that a slow reader blocks nothing else.
 pub struct Writer {
-    pieces: mpsc::Sender<Piece>,
+    chunks: mpsc::Sender<Chunk>,
     ended: oneshot::Receiver<Result>,
 }
 
 impl Writer {
     /// Starts the thread.
-    #[expect(clippy::disallowed_methods, reason = "this ends a client, not swarmd")]
+    #[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
     pub fn start() -> Self {
-        let (pieces, mut queue) = mpsc::channel::<Piece>(QUEUE);
+        let (chunks, mut queue) = mpsc::channel::<Chunk>(QUEUE);
         let (end, ended) = oneshot::channel();
         std::thread::spawn(move || {
             let mut result = Ok(());
-            while let Some(piece) = queue.blocking_recv() {
-                if piece.stderr {
-                    let _ = std::io::stderr().lock().write_all(&piece.data);
+            while let Some(chunk) = queue.blocking_recv() {
+                if chunk.stderr {
+                    let _ = std::io::stderr().lock().write_all(&chunk.data);
                 } else {
-                    result = write(&piece.data);
+                    result = write(&chunk.data);
                 }
                 if result.is_err() {
                     break;
                 }
             }
-            // Nobody may wait for it any more.
+            // The receiver may already be dropped.
             let _ = end.send(result);
         });
-        Self { pieces, ended }
+        Self { chunks, ended }
     }
 
-    /// Hands over a piece, when there is room. `false`: see [`Writer::failed`].
-    pub async fn put(&self, piece: Piece) -> bool {
-        self.pieces.send(piece).await.is_ok()
+    /// Queues a chunk, waiting for room. Returns false if writing failed; see [`Writer::failed`].
+    pub async fn put(&self, chunk: Chunk) -> bool {
+        self.chunks.send(chunk).await.is_ok()
     }
 
-    /// Returns when the output cannot be written any more.
+    /// Waits until writing fails, and returns the error.
     pub async fn failed(&mut self) -> Failure {
         match (&mut self.ended).await {
             Ok(Err(failure)) => failure,
@@ -124,16 +124,16 @@ impl Writer {
         }
     }
 
-    /// Until everything is written.
+    /// Waits until all queued output is written.
     pub async fn finish(self) -> Result {
-        drop(self.pieces);
+        drop(self.chunks);
         self.ended
             .await
             .unwrap_or_else(|_| Err("cannot write the output".into()))
     }
 }
 
-/// Writes bytes to standard output at once. A reader that has gone ends the command quietly.
+/// Writes and flushes bytes to standard output. A closed pipe ends the command without an error.
 pub fn write(bytes: &[u8]) -> Result {
     let mut out = std::io::stdout().lock();
     let written = out.write_all(bytes).and_then(|()| out.flush());
@@ -143,8 +143,8 @@ pub fn write(bytes: &[u8]) -> Result {
     })
 }
 
-/// One line that is not shown while it is typed; from the standard input, if that is no terminal.
-pub fn ask_secret(prompt: &str) -> Result<String> {
+/// Prompts for a line without echoing it, or reads a line from stdin if that is not a terminal.
+pub fn prompt_secret(prompt: &str) -> Result<String> {
     let read = match std::io::stdin().is_terminal() {
         true => rpassword::prompt_password(prompt),
         false => std::io::stdin()
@@ -153,5 +153,5 @@ pub fn ask_secret(prompt: &str) -> Result<String> {
             .transpose()
             .map(Option::unwrap_or_default),
     };
-    read.map_err(|error| format!("cannot read what was asked for: {error}").into())
+    read.map_err(|error| format!("cannot read the input: {error}").into())
 }

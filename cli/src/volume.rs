@@ -1,4 +1,4 @@
-//! `swarm volume …`: directories of this node with a name, for its containers.
+//! `swarm volume …`: commands for the volumes on this node.
 
 mod owners;
 
@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::container::filters;
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
 use crate::output::human::show_decimal;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::service::flags::key_value;
+use crate::flag_values::key_value;
 
 const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 
-/// Manage the volumes of this node
+/// Manage volumes on this node
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Assign(owners::Assign),
@@ -24,7 +24,7 @@ pub enum Command {
     Inspect(Inspect),
     #[command(alias = "list")]
     Ls(Ls),
-    /// List which deployers may mount the volumes of this node
+    /// List which deployers may mount each volume on this node
     Owners,
     Prune(Prune),
     #[command(alias = "remove")]
@@ -43,7 +43,7 @@ pub struct Create {
     /// Set driver specific options
     #[arg(short, long)]
     opt: Vec<String>,
-    /// Its name; without one, it gets a long one
+    /// Volume name (default: a random name)
     volume: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub struct Inspect {
     /// Format output using a Go template, or 'json'
     #[arg(short, long)]
     format: Option<String>,
-    /// The volumes
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
@@ -88,12 +88,12 @@ pub struct Rm {
     /// Force the removal of one or more volumes
     #[arg(short, long)]
     force: bool,
-    /// The volumes
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
 
-/// Runs the verb.
+/// Runs the subcommand.
 pub async fn run(command: Command, engine: &Engine) -> Result {
     match command {
         Command::Assign(flags) => owners::assign(flags, engine).await,
@@ -122,7 +122,7 @@ async fn create(flags: Create, engine: &Engine) -> Result {
         "Labels": pairs(&flags.label)?,
     });
     let made = engine
-        .tell(Call::post(&["volumes", "create"]), &volume)
+        .call_json(ApiRequest::post(&["volumes", "create"]), &volume)
         .await?;
     output::line(made["Name"].as_str().unwrap_or_default())
 }
@@ -130,7 +130,7 @@ async fn create(flags: Create, engine: &Engine) -> Result {
 async fn inspect(flags: Inspect, engine: &Engine) -> Result {
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     for name in &flags.volumes {
-        match engine.call(Call::get(&["volumes", name])).await {
+        match engine.call(ApiRequest::get(&["volumes", name])).await {
             Ok(volume) => found.push(volume),
             Err(failure) => missing.extend(failure.text()),
         }
@@ -139,7 +139,7 @@ async fn inspect(flags: Inspect, engine: &Engine) -> Result {
 }
 
 async fn ls(flags: Ls, engine: &Engine) -> Result {
-    let call = Call::get(&["volumes"]).some("filters", filters(&flags.filter)?.as_deref());
+    let call = ApiRequest::get(&["volumes"]).some("filters", filters(&flags.filter)?.as_deref());
     let found = engine.call(call).await?;
     let mut rows = Vec::new();
     for volume in found["Volumes"].as_array().into_iter().flatten() {
@@ -149,7 +149,7 @@ async fn ls(flags: Ls, engine: &Engine) -> Result {
             .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
             .collect();
         let row = Row::new([
-            // What `--quiet` shows.
+            // Printed by `--quiet`.
             ("ID", text("Name")),
             ("Driver", text("Driver")),
             ("Name", text("Name")),
@@ -175,7 +175,7 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
     if flags.all {
         given.push("all=true".to_owned());
     }
-    let call = Call::post(&["volumes", "prune"]).some("filters", filters(&given)?.as_deref());
+    let call = ApiRequest::post(&["volumes", "prune"]).some("filters", filters(&given)?.as_deref());
     let pruned = engine.call(call).await?;
     let removed = pruned["VolumesDeleted"].as_array().into_iter().flatten();
     let removed: Vec<&str> = removed.filter_map(Value::as_str).collect();
@@ -190,7 +190,7 @@ async fn prune(flags: Prune, engine: &Engine) -> Result {
 
 async fn rm(flags: Rm, engine: &Engine) -> Result {
     let remove = async |name: &str| {
-        let call = Call::delete(&["volumes", name]).flag("force", flags.force);
+        let call = ApiRequest::delete(&["volumes", name]).flag("force", flags.force);
         engine.call(call).await
     };
     crate::container::each(&flags.volumes, remove).await

@@ -1,4 +1,4 @@
-//! The binary against a daemon that is a worker: it serves NodeLocal and no Control API.
+//! Runs the `swarm` binary against a mock worker, which serves NodeLocal but no Control API.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -26,14 +26,14 @@ use tower::Service;
 
 const NETWORK: &str = "abcdefghijklmnopqrstuvwxy";
 
-/// What swarmd says on a worker's local socket to everything but NodeLocal.
-const REFUSAL: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
+/// The error that a worker's local socket returns for every service except NodeLocal.
+const NOT_A_MANAGER: &str = "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager.";
 
-/// Refuses the managers' services.
+/// A middleware that rejects requests to manager-only services.
 #[derive(Clone)]
-struct Refusing<S>(S);
+struct WorkerOnly<S>(S);
 
-impl<S> Service<http::Request<Body>> for Refusing<S>
+impl<S> Service<http::Request<Body>> for WorkerOnly<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
     S::Future: Send + 'static,
@@ -50,13 +50,13 @@ where
         if request.uri().path().starts_with("/swarm.v1.NodeLocal/") {
             return Box::pin(self.0.call(request));
         }
-        Box::pin(async { Ok(Status::unavailable(REFUSAL).into_http()) })
+        Box::pin(async { Ok(Status::unavailable(NOT_A_MANAGER).into_http()) })
     }
 }
 
 struct Worker;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl NodeLocal for Worker {
@@ -147,9 +147,9 @@ impl NodeLocal for Worker {
         Err(Status::unavailable("no registry"))
     }
 
-    type ExecStream = Answers<ExecResponse>;
+    type ExecStream = ResponseStream<ExecResponse>;
 
-    /// Echoes its input, then ends with 7.
+    /// Echoes its input, then exits with status 7.
     async fn exec(
         &self,
         request: Request<Streaming<ExecRequest>>,
@@ -163,28 +163,28 @@ impl NodeLocal for Worker {
         if start.task != "web.1" {
             return Err(Status::not_found(format!("task {} not found", start.task)));
         }
-        let answer = |message| {
+        let response = |message| {
             Ok(ExecResponse {
                 message: Some(message),
             })
         };
-        let mut answers = vec![answer(exec_response::Message::Stderr(
+        let mut responses = vec![response(exec_response::Message::Stderr(
             format!("{:?}", start.command).into(),
         ))];
         while let Some(next) = input.message().await? {
             match next.message {
                 Some(exec_request::Message::Stdin(bytes)) => {
-                    answers.push(answer(exec_response::Message::Stdout(bytes)));
+                    responses.push(response(exec_response::Message::Stdout(bytes)));
                 }
                 Some(exec_request::Message::StdinClosed(_)) => break,
                 _ => {}
             }
         }
-        answers.push(answer(exec_response::Message::ExitCode(7)));
-        Ok(Response::new(Box::pin(iter(answers))))
+        responses.push(response(exec_response::Message::ExitCode(7)));
+        Ok(Response::new(Box::pin(iter(responses))))
     }
 
-    type LogsStream = Answers<LogsResponse>;
+    type LogsStream = ResponseStream<LogsResponse>;
 
     async fn logs(
         &self,
@@ -202,13 +202,13 @@ impl NodeLocal for Worker {
     }
 }
 
-struct Ran {
+struct CommandOutput {
     code: Option<i32>,
     out: String,
     err: String,
 }
 
-async fn swarm(socket: &Path, args: &[&str], input: &str) -> Ran {
+async fn swarm(socket: &Path, args: &[&str], input: &str) -> CommandOutput {
     let mut child = Command::new(env!("CARGO_BIN_EXE_swarm"))
         .args(args)
         .env("SWARM_SOCKET", socket)
@@ -222,7 +222,7 @@ async fn swarm(socket: &Path, args: &[&str], input: &str) -> Ran {
     let _ = stdin.write_all(input.as_bytes()).await;
     drop(stdin);
     let output = child.wait_with_output().await.unwrap();
-    Ran {
+    CommandOutput {
         code: output.status.code(),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),
         err: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -230,29 +230,29 @@ async fn swarm(socket: &Path, args: &[&str], input: &str) -> Ran {
 }
 
 #[tokio::test]
-async fn a_daemon_that_does_not_run_is_named() {
+async fn a_missing_daemon_is_reported_with_its_socket() {
     let socket = Path::new("/nonexistent/swarm.sock");
-    let ran = swarm(socket, &["service", "ls"], "").await;
-    assert_eq!(ran.code, Some(1));
+    let result = swarm(socket, &["service", "ls"], "").await;
+    assert_eq!(result.code, Some(1));
     assert_eq!(
-        ran.err,
+        result.err,
         "Cannot connect to the swarm daemon at unix:///nonexistent/swarm.sock. Is swarmd running?\n"
     );
-    let ran = swarm(socket, &["--version"], "").await;
-    assert_eq!(ran.code, Some(0));
-    assert!(ran.out.starts_with("swarm "));
-    let ran = swarm(socket, &["service", "create", "--nonsense", "nginx"], "").await;
-    assert_eq!(ran.code, Some(1));
-    assert!(ran.err.contains("--nonsense") && ran.err.contains("--help"));
+    let result = swarm(socket, &["--version"], "").await;
+    assert_eq!(result.code, Some(0));
+    assert!(result.out.starts_with("swarm "));
+    let result = swarm(socket, &["service", "create", "--nonsense", "nginx"], "").await;
+    assert_eq!(result.code, Some(1));
+    assert!(result.err.contains("--nonsense") && result.err.contains("--help"));
 }
 
 #[tokio::test]
-async fn a_worker_answers_for_itself_and_not_for_the_cluster() {
+async fn a_worker_serves_local_commands_but_not_cluster_commands() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("swarm.sock");
     let incoming = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
     let serve = Server::builder()
-        .layer(tower::layer::layer_fn(Refusing))
+        .layer(tower::layer::layer_fn(WorkerOnly))
         .add_service(NodeLocalServer::new(Worker))
         .serve_with_incoming(incoming);
     let server = tokio::spawn(serve);
@@ -265,68 +265,68 @@ async fn a_worker_answers_for_itself_and_not_for_the_cluster() {
         &["service", "rm", "web"],
         &["network", "rm", "n"],
     ] {
-        let ran = run(args).await;
-        assert_eq!(ran.code, Some(1));
+        let result = run(args).await;
+        assert_eq!(result.code, Some(1));
         assert_eq!(
-            ran.err,
-            format!("Error response from daemon: {REFUSAL}\n"),
+            result.err,
+            format!("Error response from daemon: {NOT_A_MANAGER}\n"),
             "{args:?}"
         );
     }
 
-    let ran = run(&["network", "ls"]).await;
+    let result = run(&["network", "ls"]).await;
     assert_eq!(
-        ran.out,
+        result.out,
         "NETWORK ID     NAME             DRIVER    SCOPE\n\
          abcdefghijkl   my-net           overlay   swarm\n\
          ffffffffffff   swarm_gwbridge   bridge    local\n"
     );
-    let ran = run(&["network", "ls", "--no-trunc", "-q", "-f", "scope=swarm"]).await;
-    assert_eq!(ran.out, format!("{NETWORK}\n"));
-    let ran = run(&["network", "ls", "-f", "bad=1"]).await;
+    let result = run(&["network", "ls", "--no-trunc", "-q", "-f", "scope=swarm"]).await;
+    assert_eq!(result.out, format!("{NETWORK}\n"));
+    let result = run(&["network", "ls", "-f", "bad=1"]).await;
     assert_eq!(
-        (ran.code, ran.err.as_str()),
+        (result.code, result.err.as_str()),
         (
             Some(1),
             "Error response from daemon: invalid filter 'bad'\n"
         )
     );
-    let ran = run(&["network", "inspect", "-f", "{{.Id}}", "abc"]).await;
-    assert_eq!(ran.out, format!("{NETWORK}\n"));
-    let ran = run(&["network", "inspect", "nope"]).await;
-    assert_eq!((ran.code, ran.out.as_str()), (Some(1), "[]\n"));
+    let result = run(&["network", "inspect", "-f", "{{.Id}}", "abc"]).await;
+    assert_eq!(result.out, format!("{NETWORK}\n"));
+    let result = run(&["network", "inspect", "nope"]).await;
+    assert_eq!((result.code, result.out.as_str()), (Some(1), "[]\n"));
     assert_eq!(
-        ran.err,
+        result.err,
         "Error response from daemon: network nope not found\n"
     );
 
-    let ran = run(&["join", "--token", "t", "10.0.0.1"]).await;
-    assert_eq!(ran.out, "This node joined a swarm as a worker.\n");
+    let result = run(&["join", "--token", "t", "10.0.0.1"]).await;
+    assert_eq!(result.out, "This node joined a swarm as a worker.\n");
     assert_eq!(run(&["leave"]).await.out, "Node left the swarm.\n");
-    let ran = run(&["init"]).await;
+    let result = run(&["init"]).await;
     assert!(
-        ran.err
+        result.err
             .starts_with("Error response from daemon: This node is already part of a swarm.")
     );
 
-    let ran = swarm(
+    let result = swarm(
         &socket,
         &["exec", "-i", "web.1", "cat", "-n", "--tty"],
         "hello",
     )
     .await;
-    assert_eq!((ran.code, ran.out.as_str()), (Some(7), "hello"));
-    assert_eq!(ran.err, "[\"cat\", \"-n\", \"--tty\"]");
-    let ran = run(&["exec", "web.7", "true"]).await;
-    assert_eq!(ran.code, Some(1));
+    assert_eq!((result.code, result.out.as_str()), (Some(7), "hello"));
+    assert_eq!(result.err, "[\"cat\", \"-n\", \"--tty\"]");
+    let result = run(&["exec", "web.7", "true"]).await;
+    assert_eq!(result.code, Some(1));
     assert_eq!(
-        ran.err,
+        result.err,
         "Error response from daemon: task web.7 not found (`swarm service ps SERVICE` on a manager shows where its tasks are)\n"
     );
 
-    let ran = run(&["logs", "--tail", "5", "web.1"]).await;
+    let result = run(&["logs", "--tail", "5", "web.1"]).await;
     assert_eq!(
-        (ran.out.as_str(), ran.err.as_str()),
+        (result.out.as_str(), result.err.as_str()),
         ("tail Some(5)\n", "oops\n")
     );
     server.abort();

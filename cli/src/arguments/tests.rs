@@ -3,7 +3,7 @@
 mod compat;
 
 use super::*;
-use crate::{Command, OfCluster, service};
+use crate::{Command, ClusterCommand, service};
 
 fn read(words: &[&str]) -> Result<Cli, String> {
     let words = ["swarm"].iter().chain(words).map(OsString::from);
@@ -13,7 +13,7 @@ fn read(words: &[&str]) -> Result<Cli, String> {
 fn update(words: &[&str]) -> service::update::Update {
     let all = [&["service", "update"][..], words].concat();
     match read(&all).unwrap().command {
-        Command::Cluster(OfCluster::Service(service::Command::Update(flags))) => *flags,
+        Command::Cluster(ClusterCommand::Service(service::Command::Update(flags))) => *flags,
         other => panic!("{other:?}"),
     }
 }
@@ -23,7 +23,7 @@ fn the_command_line_is_consistent() {
     Cli::command().debug_assert();
     adapted(Cli::command(), &next_word_is_the_value).debug_assert();
     adapted(Cli::command(), &|arg| {
-        may_say_so(next_word_is_the_value(arg))
+        allow_explicit_bool(next_word_is_the_value(arg))
     })
     .debug_assert();
 }
@@ -36,7 +36,7 @@ fn the_next_word_is_the_value_whatever_it_looks_like() {
     assert_eq!(flags.env_add, ["--x=1"]);
     assert_eq!(flags.common.workdir.as_deref(), Some("-w"));
     assert_eq!(flags.service, "web");
-    // Every flag of every command that takes a value does.
+    // The same holds for every flag that takes a value, in every command.
     fn walk(command: &clap::Command, seen: &mut usize) {
         for arg in command.get_arguments() {
             let word = arg.get_action().takes_values() && !arg.is_require_equals_set();
@@ -55,7 +55,7 @@ fn the_next_word_is_the_value_whatever_it_looks_like() {
 }
 
 #[test]
-fn of_a_flag_given_twice_the_last_counts_and_lists_grow() {
+fn a_repeated_flag_overrides_and_a_list_flag_appends() {
     let flags = update(&[
         "--replicas",
         "1",
@@ -71,7 +71,7 @@ fn of_a_flag_given_twice_the_last_counts_and_lists_grow() {
 }
 
 #[test]
-fn flags_may_say_whether_they_are_on() {
+fn boolean_flags_accept_an_explicit_value() {
     assert!(update(&["--force=true", "web"]).force);
     assert!(!update(&["--force=false", "web"]).force);
     assert!(update(&["--force", "--force=1", "-q", "web"]).force);
@@ -88,13 +88,13 @@ fn an_unknown_flag_is_named() {
 }
 
 #[test]
-fn commands_of_dockers_say_what_to_do_instead() {
-    for (words, said) in [
+fn unsupported_docker_commands_suggest_an_alternative() {
+    for (words, expected) in [
         (&["image", "ls"][..], "`swarm images`"),
         (&["nonsense"], "unknown command: swarm nonsense\n"),
     ] {
         let error = read(words).unwrap_err();
-        assert!(error.contains(said), "{error}");
+        assert!(error.contains(expected), "{error}");
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Ca {
     quiet: bool,
 }
 
-/// Prints the root, after its rotation if one is asked for.
+/// Prints the root CA certificate, after rotating it if `--rotate` is given.
 pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
     if flags.rotate {
         let read = |path: Option<PathBuf>| {
@@ -61,14 +61,14 @@ pub async fn run(flags: Ca, daemon: &Daemon) -> Result {
             )
             .await?;
         if !flags.quiet {
-            output::line("All nodes have the new root. The join tokens are new, too.")?;
+            output::line("All nodes trust the new root CA. The join tokens were rotated as well.")?;
         }
     }
     let root = daemon.cluster().await?.root_ca.unwrap_or_default();
     output::lines(String::from_utf8_lossy(&root.cert_pem).trim().lines())
 }
 
-/// Nothing when all nodes have the newest root.
+/// Returns the progress lines of a rotation; none once all nodes trust the newest root.
 async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
     let root = daemon.cluster().await?.root_ca.unwrap_or_default();
     let digest = root.next.map_or(root.digest, |next| next.digest);
@@ -100,7 +100,7 @@ async fn progress(daemon: &Daemon) -> Result<Vec<String>> {
     lines.extend(down.map(|node| {
         format!(
             "  waiting for {}, which is down: bring it back, or `swarm node rm` it. The rotation \
-             goes on after Ctrl-C",
+             continues after Ctrl-C",
             node.hostname()
         )
     }));

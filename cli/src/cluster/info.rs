@@ -9,7 +9,7 @@ use crate::output;
 use crate::output::human::rfc3339;
 use crate::output::template::Template;
 
-/// Display what this node knows of itself and its swarm
+/// Display information about this node and its swarm
 #[derive(clap::Args, Debug)]
 pub struct Info {
     /// Format output using a Go template, or 'json'
@@ -17,7 +17,7 @@ pub struct Info {
     format: Option<String>,
 }
 
-/// Prints it.
+/// Prints the node's information in the requested format.
 pub async fn run(flags: Info, daemon: &Daemon) -> Result {
     let info = daemon.info().await?;
     match flags.format.as_deref() {
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_outside_says_so_and_no_more() {
+    fn a_node_in_no_swarm_shows_only_inactive() {
         let info = InfoResponse {
             hostname: "h1".to_owned(),
             version: "0.1.0".to_owned(),

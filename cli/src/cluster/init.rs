@@ -43,7 +43,7 @@ pub struct Init {
     /// Enable manager autolocking (requiring an unlock key to start a stopped manager)
     #[arg(long)]
     autolock: bool,
-    /// Go on with this manager alone, as `swarm recover --force` does
+    /// Force create a new cluster from this manager's state (same as `swarm recover --force`)
     #[arg(long, conflicts_with_all = [
         "data_path_port", "default_addr_pool", "default_addr_pool_mask_length", "availability",
         "cert_expiry", "dispatcher_heartbeat",
@@ -78,9 +78,9 @@ pub async fn run(flags: Init, daemon: &Daemon) -> Result {
         data_path_port: flags.data_path_port,
         autolock: flags.autolock,
     };
-    let answer = daemon.local().init(request).await?.into_inner();
-    let token = answer.tokens.unwrap_or_default().worker;
-    let (id, addr) = (answer.node_id, answer.advertise_addr);
+    let response = daemon.local().init(request).await?.into_inner();
+    let token = response.tokens.unwrap_or_default().worker;
+    let (id, addr) = (response.node_id, response.advertise_addr);
     output::lines([
         format!("Swarm initialized: current node ({id}) is now a manager.").as_str(),
         "",

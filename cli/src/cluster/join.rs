@@ -25,12 +25,12 @@ pub struct Join {
     /// Availability of the node ("active", "pause", "drain")
     #[arg(long, default_value = "active")]
     availability: String,
-    /// A manager of the swarm
+    /// Address of a manager of the swarm
     #[arg(value_name = "HOST:PORT", required = true)]
     remotes: Vec<String>,
 }
 
-/// Makes this node a member of the remote's cluster.
+/// Joins this node to the cluster of the given managers.
 pub async fn run(flags: Join, daemon: &Daemon) -> Result {
     let request = JoinClusterRequest {
         token: flags.token,
@@ -44,14 +44,14 @@ pub async fn run(flags: Join, daemon: &Daemon) -> Result {
         data_path_addr: flags.data_path_addr,
         availability: availability(&flags.availability)?.into(),
     };
-    let answer = daemon.local().join(request).await?.into_inner();
-    output::line(match answer.role() {
+    let response = daemon.local().join(request).await?.into_inner();
+    output::line(match response.role() {
         NodeRole::Worker => "This node joined a swarm as a worker.",
         NodeRole::Manager => "This node joined a swarm as a manager.",
     })
 }
 
-/// A remote without a port has the usual one.
+/// Appends the default port to an address that has none.
 fn with_port(remote: &str) -> String {
     let port = swarm_proto::defaults::API_PORT;
     match remote.parse::<std::net::IpAddr>() {
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remote_has_the_usual_port_unless_it_says_another() {
+    fn a_remote_without_a_port_gets_the_default() {
         assert_eq!(with_port("10.0.0.1"), "10.0.0.1:2377");
         assert_eq!(with_port("manager:99"), "manager:99");
         assert_eq!(with_port("::1"), "[::1]:2377");

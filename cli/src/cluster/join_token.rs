@@ -15,12 +15,12 @@ pub struct JoinToken {
     /// Rotate join token
     #[arg(long)]
     rotate: bool,
-    /// Role of the nodes that join with it
+    /// Role of the nodes that join with the token
     #[arg(value_name = "worker|manager")]
     role: String,
 }
 
-/// Prints the token of a role, after a rotation if wanted.
+/// Prints the join token of a role, after rotating it if `--rotate` is given.
 pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
     let role = match flags.role.as_str() {
         "worker" => NodeRole::Worker,
@@ -28,13 +28,13 @@ pub async fn run(flags: JoinToken, daemon: &Daemon) -> Result {
         other => return Err(format!("unknown role {other}").into()),
     };
     let mut control = daemon.control();
-    let answer = if flags.rotate {
+    let response = if flags.rotate {
         let request = RotateJoinTokenRequest { role: role.into() };
         control.rotate_join_token(request).await?
     } else {
         control.get_join_tokens(GetJoinTokensRequest {}).await?
     };
-    let tokens = answer.into_inner();
+    let tokens = response.into_inner();
     let token = match role {
         NodeRole::Worker => tokens.worker,
         NodeRole::Manager => tokens.manager,

@@ -14,7 +14,7 @@ pub struct Leave {
     force: bool,
 }
 
-/// Takes this node out of its cluster.
+/// Removes this node from its cluster.
 pub async fn run(flags: Leave, daemon: &Daemon) -> Result {
     let request = LeaveClusterRequest { force: flags.force };
     let left = daemon.local().leave(request).await?.into_inner();

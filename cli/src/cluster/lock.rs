@@ -5,9 +5,9 @@ use swarm_proto::v1::{GetUnlockKeyRequest, LocalState, UnlockRequest};
 use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
-use crate::terminal::ask_secret;
+use crate::terminal::prompt_secret;
 
-/// Unlock a manager that has started with autolock; reads the key from the terminal or from standard input
+/// Unlock an autolocked manager, reading the key from the terminal or STDIN
 #[derive(clap::Args, Debug)]
 pub struct Unlock {}
 
@@ -28,7 +28,7 @@ pub async fn unlock(_: Unlock, daemon: &Daemon) -> Result {
         LocalState::Inactive => return Err("Error: This node is not part of a swarm".into()),
         _ => return Err("Error: swarm is not locked".into()),
     }
-    let key = ask_secret("Please enter unlock key: ")?;
+    let key = prompt_secret("Please enter unlock key: ")?;
     daemon.recovery().unlock(UnlockRequest { key }).await?;
     Ok(())
 }
@@ -44,14 +44,14 @@ pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
         .into_inner()
         .key;
     if key.is_empty() {
-        return Err("no unlock key is set: `swarm cluster update --autolock` makes one".into());
+        return Err("no unlock key is set: run `swarm cluster update --autolock` to create one".into());
     }
     if flags.quiet {
         return output::line(&key);
     }
     if flags.rotate {
         output::lines([
-            "Successfully rotated manager unlock key. A manager that is off or locked now needs the old one once more.",
+            "Successfully rotated manager unlock key. A manager that is currently stopped or locked needs the old key one last time.",
             "",
         ])?;
     }

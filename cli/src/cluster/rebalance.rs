@@ -8,13 +8,13 @@ use crate::node::wait_until_gone;
 use crate::output;
 use crate::output::list::table;
 
-/// Move tasks to nodes that have less to do
+/// Move tasks to less loaded nodes
 #[derive(clap::Args, Debug)]
 pub struct Rebalance {
-    /// Only show what would be moved
+    /// Show the planned moves without making them
     #[arg(long)]
     dry_run: bool,
-    /// Move at most so many tasks
+    /// Maximum number of tasks to move
     #[arg(long, default_value_t = 10)]
     budget: u32,
     /// Exit immediately instead of waiting for the tasks to be replaced
@@ -22,7 +22,7 @@ pub struct Rebalance {
     detach: bool,
 }
 
-/// Prints the moves, and waits for them.
+/// Starts a rebalance, prints the moves and, unless detached, waits for them to complete.
 pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
     let request = RebalanceRequest {
         budget: flags.budget,
@@ -35,7 +35,7 @@ pub async fn run(flags: Rebalance, daemon: &Daemon) -> Result {
     }
     if moves.is_empty() {
         return output::line(
-            "Nothing to move. Services that write to their node, are not at rest, or would stop serving are left alone.",
+            "Nothing to move. Services are skipped if they store data on their node, have not converged, or would become unavailable.",
         );
     }
     let rows = moves.iter().map(|one| {

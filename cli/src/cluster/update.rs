@@ -9,7 +9,7 @@ use crate::failure::Result;
 use crate::output;
 use crate::output::human::parse_duration;
 
-/// Change the settings of the swarm
+/// Update the settings of the swarm
 #[derive(clap::Args, Debug, Default)]
 pub struct Update {
     /// Task history retention limit
@@ -24,21 +24,22 @@ pub struct Update {
     /// Number of log entries between Raft snapshots
     #[arg(long)]
     snapshot_interval: Option<u64>,
-    /// Let services have more of their nodes ("privileged", "device", "gpus", "security-opt", "host-namespaces")
+    /// Allow services to use a host privilege ("privileged", "device", "gpus", "security-opt",
+    /// "host-namespaces")
     #[arg(long)]
     allow: Vec<String>,
-    /// Let them have it no more; what runs stays as it is
+    /// Withdraw a host privilege; running tasks are not affected
     #[arg(long)]
     disallow: Vec<String>,
     /// Change manager autolocking setting (true|false)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// Move at most so many tasks in an hour to even out the nodes (0 = none, the default)
+    /// Maximum number of tasks moved per hour by automatic rebalancing (default 0 = disabled)
     #[arg(long, value_name = "MOVES")]
     rebalance_per_hour: Option<u32>,
 }
 
-/// Changes what is given.
+/// Updates the settings named by the flags.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     let locks = write(flags, daemon).await?;
     output::line("Swarm updated.")?;
@@ -58,7 +59,7 @@ pub(super) async fn lock(daemon: &Daemon) -> Result {
     super::lock::key(Default::default(), daemon).await
 }
 
-/// Changes how long the next certificates of nodes live.
+/// Sets the validity period of node certificates issued from now on.
 pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result {
     write(
         Update {
@@ -71,7 +72,7 @@ pub(super) async fn set_cert_expiry(expiry: Duration, daemon: &Daemon) -> Result
     .map(drop)
 }
 
-/// Says whether this has turned autolock on.
+/// Applies the flags to the cluster spec. Returns whether this turned autolock on.
 async fn write(flags: Update, daemon: &Daemon) -> Result<bool> {
     let cluster = daemon.cluster().await?;
     let version = cluster.version();

@@ -1,6 +1,7 @@
-//! `swarm upgrade`: from node to node, and back if one is not well.
+//! `swarm upgrade`: replaces swarmd node by node, and rolls back if a node fails its health check.
 //!
-//! A node that is left alone in its trial goes back by itself, so this command may end at any time, and be run again.
+//! Each node first runs the new build on trial, and reverts by itself if the trial is not
+//! confirmed in time. This command can therefore be interrupted at any point and run again.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -21,29 +22,30 @@ use crate::failure::{Failure, Result};
 use crate::output::human::parse_duration;
 use crate::{node, output};
 
-/// Between two probes. A node that restarts cannot be watched.
-const LOOK: Duration = Duration::from_millis(200);
-/// For one call to a node: a build may hang.
-const CALL_MAX: Duration = Duration::from_secs(15);
-/// For swarmd to stop and start again with a build that is known to work.
-const RESTART_MAX: Duration = Duration::from_secs(60);
+/// Interval between two probes. Polling is needed because a restarting node cannot be watched.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout of one request to a node, since a faulty build may hang.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time allowed for swarmd to restart with a build that is known to work.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Replace swarmd on all nodes, one after the other, while containers run; goes back if a node is not well with it
+/// Upgrade swarmd node by node without stopping containers, and roll back if a node fails its
+/// health check
 #[derive(clap::Args, Debug)]
 pub struct Upgrade {
-    /// The new swarmd
+    /// Path to the new swarmd binary
     #[arg(long)]
     binary: PathBuf,
-    /// Only check the swarm, and that the binary runs on every node
+    /// Only check that the swarm is ready and that the binary runs on every node
     #[arg(long)]
     dry_run: bool,
-    /// How long a node may take to be well with it (ns|us|ms|s|m|h)
+    /// Maximum time for a node to become healthy with the new binary (ns|us|ms|s|m|h)
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
-    /// How long it must then stay well (ns|us|ms|s|m|h)
+    /// Duration after each node upgrade to monitor for failure (ns|us|ms|s|m|h)
     #[arg(long, default_value = "5s", value_parser = parse_duration)]
     monitor: Duration,
-    /// Only these nodes (default: all)
+    /// Nodes to upgrade (default all)
     nodes: Vec<String>,
 }
 
@@ -60,7 +62,7 @@ fn is_ready(node: &Node) -> bool {
         .any(|status| status.state() == NodeState::Ready)
 }
 
-/// One worker, the managers with the leader last, then the other workers.
+/// Sorts nodes for the upgrade: one canary worker, the managers (leader last), the other workers.
 fn in_order(mut nodes: Vec<Node>) -> Vec<Node> {
     let canary = nodes
         .iter()
@@ -76,8 +78,9 @@ fn in_order(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
-/// The nodes that are asked for. They must be ready, and so must all managers: one of them is away at a time.
-async fn chosen(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
+/// Returns the nodes to upgrade, in order. They must be ready. So must all managers, because each
+/// manager's restart takes one vote from the quorum.
+async fn select_nodes(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
     let mut ids = Vec::new();
     for reference in named {
         ids.push(node::get(daemon, reference).await?.id);
@@ -91,8 +94,8 @@ async fn chosen(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
         let name = node.hostname();
         if !is_ready(node) {
             return Err(format!(
-                "{name} is not ready: bring it back or remove it; a worker can be left out by \
-                 naming the others"
+                "{name} is not ready: bring it back or remove it; to skip a worker, list the \
+                 other nodes as arguments"
             )
             .into());
         }
@@ -102,7 +105,7 @@ async fn chosen(daemon: &Daemon, named: &[String]) -> Result<Vec<Node>> {
             .any(|known| known.feature_level < level::OPERATIONS)
         {
             return Err(format!(
-                "the swarmd of {name} is too old for this command: replace it there, and restart \
+                "swarmd on {name} is too old for this command: replace the binary there and restart \
                  it"
             )
             .into());
@@ -117,16 +120,16 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
             .map_err(|error| format!("cannot read {}: {error}", flags.binary.display()))?,
     );
     let build = hex::encode(Sha256::digest(&file));
-    // A person without the right is told at once.
+    // Fail early if the user lacks the permission.
     daemon.upgrade().probe(ProbeRequest::default()).await?;
-    let nodes = chosen(daemon, &flags.nodes).await?;
+    let nodes = select_nodes(daemon, &flags.nodes).await?;
     let rollout = Rollout {
         daemon,
-        own: daemon.info().await?.node_id,
+        local_node_id: daemon.info().await?.node_id,
 
         flags,
     };
-    let mut due = Vec::new();
+    let mut pending = Vec::new();
     for node in &nodes {
         let staged = rollout.stage(node, &build, &file).await;
         let before = staged.map_err(|failure| {
@@ -139,20 +142,20 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
             "{}: {}",
             node.hostname(),
             if before == build {
-                "has it already"
+                "already up to date"
             } else {
                 "checked"
             }
         ))?;
-        due.extend((before != build).then_some((node, before)));
+        pending.extend((before != build).then_some((node, before)));
     }
     if rollout.flags.dry_run {
         return Ok(());
     }
-    for (at, (node, _)) in due.iter().enumerate() {
+    for (at, (node, _)) in pending.iter().enumerate() {
         if let Err(failure) = rollout.replace(node, &build).await {
             output::warn(&format!("{}: {}", node.hostname(), text(failure)));
-            return rollout.go_back(&due[..=at]).await;
+            return rollout.roll_back(&pending[..=at]).await;
         }
         output::line(&format!("{}: upgraded", node.hostname()))?;
     }
@@ -167,7 +170,7 @@ pub async fn run(flags: Upgrade, daemon: &Daemon) -> Result {
     ))
 }
 
-/// What is wrong with the networks, on all nodes.
+/// Runs `swarm network check` on all nodes and returns the broken hops.
 async fn broken_hops(daemon: &Daemon) -> Result<Vec<Hop>> {
     let checked = daemon
         .insight()
@@ -182,28 +185,29 @@ async fn broken_hops(daemon: &Daemon) -> Result<Vec<Hop>> {
         .collect())
 }
 
-/// Tries until it succeeds or the time is over. The error is the last one.
-async fn until<T>(within: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let last = RefCell::new(Failure::from("it does not answer"));
+/// Retries `attempt` until it succeeds. Fails with the last error once `within` has passed.
+async fn retry_within<T>(within: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let last = RefCell::new(Failure::from("the node does not respond"));
     let attempts = async {
         loop {
-            match timeout(CALL_MAX, attempt()).await {
+            match timeout(REQUEST_TIMEOUT, attempt()).await {
                 Ok(Ok(done)) => return done,
                 Ok(Err(failure)) => drop(last.replace(failure)),
                 Err(_) => {}
             }
-            sleep(LOOK).await;
+            sleep(PROBE_INTERVAL).await;
         }
     };
     let done = timeout(within, attempts).await;
     done.map_err(|_| last.into_inner())
 }
 
-/// A call after which the node restarts, so that its answer may be lost. Only a refusal is an error.
-async fn restarting(
+/// Sends a request that restarts the node. The response may be lost, so only an explicit
+/// rejection counts as an error.
+async fn request_restart(
     call: impl Future<Output = std::result::Result<Response<BuildStatus>, Status>>,
 ) -> Result {
-    match timeout(CALL_MAX, call).await {
+    match timeout(REQUEST_TIMEOUT, call).await {
         Ok(Err(status))
             if matches!(
                 status.code(),
@@ -218,15 +222,16 @@ async fn restarting(
 
 struct Rollout<'a> {
     daemon: &'a Daemon,
-    /// ID of the node that is spoken to.
-    own: String,
+    /// ID of the node that the CLI is connected to.
+    local_node_id: String,
     flags: Upgrade,
 }
 
 impl Rollout<'_> {
-    /// The node that is spoken to answers for itself, also while its manager does not run.
+    /// Returns the `node_id` for a request. It is empty for the connected node, which then handles
+    /// the request locally, even while its manager is not running.
     fn address(&self, node: &Node) -> String {
-        if node.id == self.own {
+        if node.id == self.local_node_id {
             String::new()
         } else {
             node.id.clone()
@@ -248,27 +253,28 @@ impl Rollout<'_> {
             .into_inner())
     }
 
-    /// Waits until the node answers, and is in no trial. It need not be well: another build may be the cure.
-    async fn at_rest(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
-        until(within, async || {
+    /// Waits until the node responds and runs no trial. It need not be healthy: the new build may
+    /// be the fix.
+    async fn wait_until_idle(&self, node: &Node, within: Duration) -> Result<BuildStatus> {
+        retry_within(within, async || {
             Some(self.probe(node).await?)
                 .filter(|status| !status.on_trial)
-                .ok_or("a build is on trial there".into())
+                .ok_or("another upgrade trial is in progress on the node".into())
         })
         .await
     }
 
-    async fn takes_part(&self, node: &Node, status: &BuildStatus) -> Result {
+    async fn check_ready(&self, node: &Node, status: &BuildStatus) -> Result {
         match status.troubles.first() {
             Some(trouble) => Err(trouble.as_str().into()),
             None if is_ready(&node::get(self.daemon, &node.id).await?) => Ok(()),
-            None => Err("it is down".into()),
+            None => Err("the node is down".into()),
         }
     }
 
-    /// Returns the build that runs there.
+    /// Uploads the build to the node. Returns the build that the node currently runs.
     async fn stage(&self, node: &Node, build: &str, file: &Bytes) -> Result<String> {
-        let before = self.at_rest(node, RESTART_MAX).await?.build;
+        let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?.build;
         if before != build {
             let first = BuildChunk {
                 node_id: self.address(node),
@@ -287,8 +293,9 @@ impl Rollout<'_> {
         Ok(before)
     }
 
-    /// For so long the node keeps its tasks, also if it is down.
-    async fn excuse(&self, node: &Node, time: Option<Duration>) -> Result {
+    /// Keeps the node's tasks from being rescheduled for `time`, even if the node is down. `None`
+    /// ends this grace period.
+    async fn set_grace_period(&self, node: &Node, time: Option<Duration>) -> Result {
         let excused_until = time
             .and_then(|time| SystemTime::now().checked_add(time))
             .map(Into::into);
@@ -298,22 +305,22 @@ impl Rollout<'_> {
                 ..old.clone()
             }))
         };
-        until(CALL_MAX, async || {
+        retry_within(REQUEST_TIMEOUT, async || {
             node::change(self.daemon, &node.id, changed).await.map(drop)
         })
         .await
     }
 
-    /// Tries a build on a node. Afterwards the node runs that, or after an error the one before.
+    /// Runs a trial of `build` on a node. On failure, the node returns to its previous build.
     async fn replace(&self, node: &Node, build: &str) -> Result {
-        let before = self.at_rest(node, RESTART_MAX).await?;
+        let before = self.wait_until_idle(node, RESTART_TIMEOUT).await?;
         if before.build == build {
             return Ok(());
         }
-        // No build is blamed for these.
-        let broken = until(CALL_MAX, async || broken_hops(self.daemon).await).await?;
-        let within = self.trial_time().saturating_add(CALL_MAX);
-        self.excuse(node, Some(within.saturating_add(RESTART_MAX)))
+        // Hops that are already broken do not count against the new build.
+        let broken = retry_within(REQUEST_TIMEOUT, async || broken_hops(self.daemon).await).await?;
+        let within = self.trial_time().saturating_add(REQUEST_TIMEOUT);
+        self.set_grace_period(node, Some(within.saturating_add(RESTART_TIMEOUT)))
             .await?;
         let tried = async {
             let begin = BeginTrialRequest {
@@ -321,49 +328,49 @@ impl Rollout<'_> {
                 build: build.to_owned(),
                 within: within.try_into().ok(),
             };
-            restarting(self.daemon.upgrade().begin_trial(begin)).await?;
-            let verdict = self.judge(node, &before, &broken).await;
+            request_restart(self.daemon.upgrade().begin_trial(begin)).await?;
+            let verdict = self.monitor_trial(node, &before, &broken).await;
             let end = EndTrialRequest {
                 node_id: self.address(node),
                 keep: verdict.is_ok(),
             };
-            verdict.and(restarting(self.daemon.upgrade().end_trial(end)).await)
+            verdict.and(request_restart(self.daemon.upgrade().end_trial(end)).await)
         };
         let tried = tried.await;
         let after = self
-            .at_rest(node, within.saturating_add(RESTART_MAX))
+            .wait_until_idle(node, within.saturating_add(RESTART_TIMEOUT))
             .await?;
-        until(RESTART_MAX, async || {
-            self.takes_part(node, &self.probe(node).await?).await
+        retry_within(RESTART_TIMEOUT, async || {
+            self.check_ready(node, &self.probe(node).await?).await
         })
         .await?;
-        self.excuse(node, None).await?;
+        self.set_grace_period(node, None).await?;
         tried?;
         if after.build == build {
             Ok(())
         } else {
-            Err(format!("the build was not kept: {}", after.last_trial).into())
+            Err(format!("the node reverted to its previous build: {}", after.last_trial).into())
         }
     }
 
-    /// Whether the node becomes well with the build on trial, and stays so.
-    async fn judge(&self, node: &Node, before: &BuildStatus, broken: &[Hop]) -> Result {
-        let well_since = RefCell::new(None);
-        let last = until(self.trial_time(), async || {
-            let since = well_since.take();
-            let now = self.probe(node).await.map_err(|_| "it does not answer")?;
+    /// Checks that the node becomes healthy with the trial build and stays healthy for `--monitor`.
+    async fn monitor_trial(&self, node: &Node, before: &BuildStatus, broken: &[Hop]) -> Result {
+        let healthy_since = RefCell::new(None);
+        let last = retry_within(self.trial_time(), async || {
+            let since = healthy_since.take();
+            let now = self.probe(node).await.map_err(|_| "the node does not respond")?;
             if now.start == before.start {
-                return Err("it has not restarted".into());
+                return Err("swarmd has not restarted".into());
             }
             if now.on_trial {
-                self.is_well(node, before, &now, broken).await?;
-                if well_since
+                self.check_health(node, before, &now, broken).await?;
+                if healthy_since
                     .borrow_mut()
                     .insert(since.unwrap_or_else(Instant::now))
                     .elapsed()
                     < self.flags.monitor
                 {
-                    return Err("it has not stayed well for long enough".into());
+                    return Err("the node did not stay healthy for the --monitor period".into());
                 }
             }
             Ok(now)
@@ -374,21 +381,21 @@ impl Rollout<'_> {
             Err(failure) => text(failure),
         };
         Err(format!(
-            "the build fails its probe: {why}; what it wrote is in the log of swarmd there"
+            "the new swarmd failed its health check: {why}; see the swarmd log on that node"
         )
         .into())
     }
 
-    async fn is_well(
+    async fn check_health(
         &self,
         node: &Node,
         before: &BuildStatus,
         now: &BuildStatus,
         broken: &[Hop],
     ) -> Result {
-        self.takes_part(node, now).await?;
+        self.check_ready(node, now).await?;
         for id in before.running.iter().filter(|id| !now.running.contains(id)) {
-            // It may have done its work, somebody may have wanted its end, or it may have been failing before.
+            // Ignore a task that has completed, was shut down on purpose, or was already failing.
             if let Ok(task) = self
                 .daemon
                 .control()
@@ -400,7 +407,7 @@ impl Rollout<'_> {
                 )
                 && task.get_ref().restarts == 0
             {
-                return Err(format!("task {id} does not run any more").into());
+                return Err(format!("task {id} is no longer running").into());
             }
         }
         let is_new = |hop: &Hop| {
@@ -414,26 +421,26 @@ impl Rollout<'_> {
         }
     }
 
-    /// Gives nodes the builds that they had, the last one first. Always an error, which says how it has ended.
-    async fn go_back(&self, done: &[(&Node, String)]) -> Result {
+    /// Restores the previous builds in reverse order. Always fails, with a summary of the outcome.
+    async fn roll_back(&self, done: &[(&Node, String)]) -> Result {
         let mut left = Vec::new();
         for (at, (node, before)) in done.iter().enumerate().rev() {
             let Err(failure) = self.replace(node, before).await else {
-                output::warn(&format!("{}: runs the build from before", node.hostname()));
+                output::warn(&format!("{}: rolled back to the previous build", node.hostname()));
                 continue;
             };
             output::warn(&format!("{}: {}", node.hostname(), text(failure)));
             left.push(node.hostname());
-            // Another manager must not go while this one may be missing.
+            // Do not restart another manager while this one may be down.
             if node.role() == NodeRole::Manager {
                 left.extend(done[..at].iter().map(|(node, _)| node.hostname()));
                 break;
             }
         }
         Err(match left.is_empty() {
-            true => "The upgrade has failed, and is rolled back.".into(),
+            true => "The upgrade failed and was rolled back.".into(),
             false => format!(
-                "The upgrade has failed. These nodes may still have the new build: {}",
+                "The upgrade failed. These nodes may still run the new build: {}",
                 left.join(" ")
             )
             .into(),

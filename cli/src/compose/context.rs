@@ -1,4 +1,4 @@
-//! What all parts of the loader share: files with their places, variables, limits, and what was found wrong.
+//! State shared by the whole Compose loader: source files, variables, limits, errors and warnings.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,27 +8,27 @@ use std::path::{Component, Path, PathBuf};
 
 use super::Input;
 
-/// Problems that are told at once.
+/// Maximum number of problems reported.
 const PROBLEMS_MAX: usize = 20;
-/// Problems that are kept until then.
-const KEPT_MAX: usize = 1000;
-/// Bytes of one file.
+/// Maximum number of problems, and of warnings, collected before sorting.
+const COLLECTED_MAX: usize = 1000;
+/// Maximum size of one file, in bytes.
 pub const FILE_MAX: usize = 8 << 20;
-/// Files of one stack, all kinds together.
+/// Maximum number of files of any kind read for one stack.
 const FILES_MAX: usize = 1000;
-/// Values of all files together, once aliases and variables are filled in.
+/// Maximum number of YAML values in all files, after expanding aliases and variables.
 pub const VALUES_MAX: usize = 1_000_000;
-/// Bytes of a text that count as one value more.
+/// Number of string bytes that count as one additional value towards [`VALUES_MAX`].
 pub const TEXT_UNIT: usize = 64;
 
-/// Something that cannot be done as the file says it.
+/// An error in a Compose file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// As the person has named it; empty if it is about no file.
+    /// The path as shown to the user; empty if the problem concerns no file.
     pub file: String,
-    /// From 1; 0 if it is about the whole file.
+    /// The line, starting at 1; 0 if the problem concerns the whole file.
     pub line: usize,
-    /// "services.web.image"
+    /// The key path, e.g. "services.web.image".
     pub key: String,
     /// One short sentence: the value, the rule, an example.
     pub message: String,
@@ -48,39 +48,39 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Where a value stands.
+/// The file and line of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
-    /// Number of its file, as in [`Context::source`].
+pub struct Location {
+    /// Index of the file, as returned by [`Context::source`].
     pub source: u32,
-    /// From 1; 0 is the whole file.
+    /// The line, starting at 1; 0 means the whole file.
     pub line: u32,
 }
 
 /// A file that values come from.
 struct Source {
     shown: String,
-    /// Paths in it begin here.
+    /// The base directory for relative paths in the file.
     dir: PathBuf,
     scope: usize,
 }
 
-/// Variables of one project. Those of the project that includes it win.
+/// The variables of one project. Variables of an including project take precedence.
 #[derive(Default)]
 struct Scope {
     parent: Option<usize>,
     variables: BTreeMap<String, String>,
 }
 
-/// A problem or a warning, before it is shown.
+/// A problem or a warning, with its file still identified by index.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
-    place: Place,
+    location: Location,
     key: String,
     message: String,
 }
 
-/// Shared by all that read one stack.
+/// The state of loading one stack.
 pub struct Context<'a> {
     pub stack: &'a str,
     pub input: &'a Input<'a>,
@@ -88,7 +88,7 @@ pub struct Context<'a> {
     scopes: RefCell<Vec<Scope>>,
     problems: RefCell<Vec<Finding>>,
     warnings: RefCell<Vec<Finding>>,
-    /// Problems that were not kept.
+    /// Number of problems dropped because of the limit.
     more: Cell<usize>,
     files: Cell<usize>,
     values_left: Cell<usize>,
@@ -109,14 +109,14 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Takes so many values from what one stack may have. False once it has too many.
+    /// Charges `values` against the stack's budget. Returns false if the budget is exceeded.
     pub fn take(&self, values: usize) -> bool {
         let left = self.values_left.get().checked_sub(values);
         self.values_left.set(left.unwrap_or(0));
         left.is_some()
     }
 
-    /// Another file; returns its number.
+    /// Registers a source file and returns its index.
     pub fn source(&self, path: &Path, dir: &Path, scope: usize) -> u32 {
         let mut sources = self.sources.borrow_mut();
         sources.push(Source {
@@ -128,7 +128,7 @@ impl<'a> Context<'a> {
         u32::try_from(sources.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// The path as a person would write it here.
+    /// Formats a path for messages, relative to the current directory if possible.
     pub fn shown_path(&self, path: &Path) -> String {
         if path == Path::new("-") {
             return "standard input".to_owned();
@@ -137,48 +137,49 @@ impl<'a> Context<'a> {
         short.display().to_string()
     }
 
-    /// "compose.yaml:12"
-    pub fn shown(&self, place: Place) -> String {
+    /// Formats a location, e.g. "compose.yaml:12".
+    pub fn shown(&self, location: Location) -> String {
         let sources = self.sources.borrow();
         let file = sources
-            .get(place.source as usize)
+            .get(location.source as usize)
             .map(|source| &source.shown);
-        format!("{}:{}", file.map_or("", String::as_str), place.line)
+        format!("{}:{}", file.map_or("", String::as_str), location.line)
     }
 
-    /// The variables of the project that the value belongs to.
-    pub fn scope_of(&self, place: Place) -> usize {
+    /// Returns the variable scope of the project that contains the value.
+    pub fn scope_of(&self, location: Location) -> usize {
         let sources = self.sources.borrow();
-        let source = sources.get(place.source as usize);
+        let source = sources.get(location.source as usize);
         source.map_or(0, |source| source.scope)
     }
 
-    /// The path in a value: relative ones begin where its project is, "~" is the person's home.
-    pub fn path(&self, place: Place, text: &str) -> Result<PathBuf, String> {
+    /// Resolves a path in a value. It is relative to the project directory; "~" is the user's home.
+    pub fn path(&self, location: Location, text: &str) -> Result<PathBuf, String> {
         if let Some(below) = text.strip_prefix('~') {
             let home = self.variable(0, "HOME").unwrap_or_default();
             return match below {
-                _ if !home.starts_with('/') => Err("`~` needs the variable HOME".to_owned()),
+                _ if !home.starts_with('/') => Err("`~` requires the HOME variable to be set".to_owned()),
                 "" => Ok(PathBuf::from(home)),
                 below if below.starts_with('/') => Ok(clean(Path::new(&(home + below)))),
-                _ => Err("only `~/` stands for a home, e.g. ~/data".to_owned()),
+                _ => Err("`~user` is not supported: use `~/`, e.g. ~/data".to_owned()),
             };
         }
         let sources = self.sources.borrow();
-        let dir = sources.get(place.source as usize).map(|source| &source.dir);
+        let dir = sources.get(location.source as usize).map(|source| &source.dir);
         Ok(clean(
             &dir.map_or_else(|| PathBuf::from(text), |dir| dir.join(text)),
         ))
     }
 
-    /// Another set of variables, below those of `parent`; returns its number.
+    /// Registers a variable scope nested in `parent` and returns its index.
     pub fn scope(&self, parent: Option<usize>, variables: BTreeMap<String, String>) -> usize {
         let mut scopes = self.scopes.borrow_mut();
         scopes.push(Scope { parent, variables });
         scopes.len() - 1
     }
 
-    /// The value of a variable: the shell's first, then those of files, from the outside in.
+    /// Looks up a variable in the shell environment, then in the scopes from outermost to
+    /// innermost.
     pub fn variable(&self, scope: usize, name: &str) -> Option<String> {
         if name == "COMPOSE_PROJECT_NAME" {
             return Some(self.stack.to_owned());
@@ -196,52 +197,52 @@ impl<'a> Context<'a> {
         found.cloned()
     }
 
-    /// Reads a file; `None` if it is not there.
+    /// Reads a file; `None` if it does not exist.
     pub fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, String> {
         self.files.set(self.files.get() + 1);
         if self.files.get() > FILES_MAX {
             return Err(format!(
-                "is one file too many: at most {FILES_MAX} are read"
+                "cannot be read: a stack may use at most {FILES_MAX} files"
             ));
         }
         match (self.input.read)(path) {
-            Ok(data) if data.len() > FILE_MAX => Err("has more than 8 MB".to_owned()),
+            Ok(data) if data.len() > FILE_MAX => Err("is larger than 8 MB".to_owned()),
             Ok(data) => Ok(Some(data)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(format!("cannot be read: {error}")),
         }
     }
 
-    /// Reads a file of text; `None` if it is not there.
+    /// Reads a UTF-8 file, without its byte order mark; `None` if it does not exist.
     pub fn read_text(&self, path: &Path) -> Result<Option<String>, String> {
         let Some(data) = self.read(path)? else {
             return Ok(None);
         };
-        let text = String::from_utf8(data).map_err(|_| "is no text in UTF-8".to_owned())?;
+        let text = String::from_utf8(data).map_err(|_| "is not valid UTF-8".to_owned())?;
         Ok(Some(match text.strip_prefix('\u{feff}') {
             Some(text) => text.to_owned(),
             None => text,
         }))
     }
 
-    pub fn problem(&self, place: Place, key: &str, message: impl Into<String>) {
+    pub fn problem(&self, location: Location, key: &str, message: impl Into<String>) {
         let mut problems = self.problems.borrow_mut();
-        if problems.len() >= KEPT_MAX {
+        if problems.len() >= COLLECTED_MAX {
             self.more.set(self.more.get() + 1);
             return;
         }
         problems.push(Finding {
-            place,
+            location,
             key: key.to_owned(),
             message: message.into(),
         });
     }
 
-    pub fn warn(&self, place: Place, key: &str, message: impl Into<String>) {
+    pub fn warn(&self, location: Location, key: &str, message: impl Into<String>) {
         let mut warnings = self.warnings.borrow_mut();
-        if warnings.len() < KEPT_MAX {
+        if warnings.len() < COLLECTED_MAX {
             warnings.push(Finding {
-                place,
+                location,
                 key: key.to_owned(),
                 message: message.into(),
             });
@@ -252,12 +253,12 @@ impl<'a> Context<'a> {
         !self.problems.borrow().is_empty()
     }
 
-    /// So many that nobody reads more of them.
+    /// Returns whether more problems were found than will be reported.
     pub fn is_full(&self) -> bool {
         self.problems.borrow().len() > PROBLEMS_MAX
     }
 
-    /// All problems in the order of the files, each once, and at most twenty.
+    /// Returns the first [`PROBLEMS_MAX`] problems, ordered by file and line, without duplicates.
     pub fn problems(&self) -> Vec<Problem> {
         let mut all = self.in_order(&self.problems);
         let more = self.more.get() + all.len().saturating_sub(PROBLEMS_MAX);
@@ -273,7 +274,7 @@ impl<'a> Context<'a> {
         all
     }
 
-    /// All warnings in the order of the files, each once.
+    /// Returns the warnings, ordered by file and line, without duplicates.
     pub fn warnings(&self) -> Vec<String> {
         let all = self.in_order(&self.warnings);
         all.iter().map(ToString::to_string).collect()
@@ -289,11 +290,11 @@ impl<'a> Context<'a> {
             .collect()
     }
 
-    /// What would be a problem at this place.
-    pub fn would_be(&self, place: Place, key: &str, message: String) -> Problem {
+    /// Builds a problem without recording it, for a check that the caller makes later.
+    pub fn deferred_problem(&self, location: Location, key: &str, message: String) -> Problem {
         let key = key.to_owned();
         self.located(Finding {
-            place,
+            location,
             key,
             message,
         })
@@ -302,16 +303,16 @@ impl<'a> Context<'a> {
     fn located(&self, finding: Finding) -> Problem {
         let sources = self.sources.borrow();
         Problem {
-            file: (sources.get(finding.place.source as usize))
+            file: (sources.get(finding.location.source as usize))
                 .map_or_else(String::new, |source| source.shown.clone()),
-            line: finding.place.line as usize,
+            line: finding.location.line as usize,
             key: finding.key,
             message: finding.message,
         }
     }
 }
 
-/// The path without "." and "..", as far as that can be said without the disk.
+/// Removes "." and ".." from a path lexically, without accessing the file system.
 pub fn clean(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {

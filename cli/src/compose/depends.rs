@@ -1,4 +1,4 @@
-//! Which services wait for which others: `depends_on` and `links`.
+//! Converts `depends_on` and `links` into service dependencies, and detects cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,26 +10,26 @@ use super::deploy::job;
 use super::fields::{Field, Fields};
 use super::yaml::Value;
 
-/// A service as made from the file, with what can be said only once all are known.
-pub struct Made<'a> {
+/// A converted service whose dependencies can only be resolved once all services are known.
+pub struct PendingService<'a> {
     pub spec: ServiceSpec,
     pub field: Field<'a>,
-    pub waits: Vec<Wait<'a>>,
-    /// Nobody has said how it runs: it is a job if others wait for its end.
-    pub is_modeless: bool,
+    pub dependencies: Vec<DependsOn<'a>>,
+    /// `deploy.mode` is not set, so the service becomes a job if another waits for its completion.
+    pub has_default_mode: bool,
 }
 
-pub struct Wait<'a> {
+pub struct DependsOn<'a> {
     service: String,
     condition: DependencyCondition,
     is_required: bool,
     field: Field<'a>,
 }
 
-/// What a service waits for.
-pub fn waits<'a>(service: &Fields<'a>) -> Vec<Wait<'a>> {
-    let mut waits = Vec::new();
-    let started = |name: &str, field: Field<'a>| Wait {
+/// Reads the dependencies of a service from `depends_on` and `links`.
+pub fn dependencies<'a>(service: &Fields<'a>) -> Vec<DependsOn<'a>> {
+    let mut dependencies = Vec::new();
+    let started = |name: &str, field: Field<'a>| DependsOn {
         service: name.to_owned(),
         condition: DependencyCondition::Started,
         is_required: true,
@@ -37,7 +37,7 @@ pub fn waits<'a>(service: &Fields<'a>) -> Vec<Wait<'a>> {
     };
     if let Some(given) = service.get("depends_on") {
         match &given.node.value {
-            Value::Map(_) => waits.extend(
+            Value::Map(_) => dependencies.extend(
                 given
                     .entries()
                     .into_iter()
@@ -45,12 +45,12 @@ pub fn waits<'a>(service: &Fields<'a>) -> Vec<Wait<'a>> {
             ),
             _ => {
                 for item in given.one_or_more() {
-                    waits.extend(item.text().map(|name| started(name, item.clone())));
+                    dependencies.extend(item.text().map(|name| started(name, item.clone())));
                 }
             }
         }
     }
-    let known: BTreeSet<String> = waits.iter().map(|wait| wait.service.clone()).collect();
+    let known: BTreeSet<String> = dependencies.iter().map(|dependency| dependency.service.clone()).collect();
     for link in service.items("links") {
         let Some(text) = link.text() else { continue };
         let (name, alias) = text.split_once(':').unwrap_or((text, text));
@@ -60,16 +60,16 @@ pub fn waits<'a>(service: &Fields<'a>) -> Vec<Wait<'a>> {
             ));
         }
         if !known.contains(name) {
-            waits.push(started(name, link));
+            dependencies.push(started(name, link));
         }
     }
-    waits
+    dependencies
 }
 
-fn long<'a>(name: &str, field: Field<'a>) -> Wait<'a> {
+fn long<'a>(name: &str, field: Field<'a>) -> DependsOn<'a> {
     let fields = field.map(&["condition", "required", "restart"]);
     let condition = fields.get("condition").and_then(|field| {
-        field.word(&[
+        field.keyword(&[
             ("service_started", DependencyCondition::Started),
             ("service_healthy", DependencyCondition::Healthy),
             (
@@ -80,14 +80,14 @@ fn long<'a>(name: &str, field: Field<'a>) -> Wait<'a> {
     });
     if let Some(restart) = fields
         .get("restart")
-        .filter(|field| field.yes() == Some(true))
+        .filter(|field| field.boolean() == Some(true))
     {
         restart.warn(format!(
-            "has no effect: the service goes on when {name} is replaced"
+            "has no effect: the service is not restarted when {name} is replaced"
         ));
     }
-    let required = fields.get("required").and_then(|field| field.yes());
-    Wait {
+    let required = fields.get("required").and_then(|field| field.boolean());
+    DependsOn {
         service: name.to_owned(),
         condition: condition.unwrap_or_default(),
         is_required: required.unwrap_or(true),
@@ -95,81 +95,82 @@ fn long<'a>(name: &str, field: Field<'a>) -> Wait<'a> {
     }
 }
 
-/// Writes what each service waits for into its spec. `idle` are those of profiles that nobody has chosen.
-pub fn settle(services: &mut BTreeMap<String, Made<'_>>, idle: &BTreeSet<String>) {
+/// Writes each service's dependencies into its spec. `inactive` names services of inactive
+/// profiles.
+pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &BTreeSet<String>) {
     let names: BTreeMap<String, String> = (services.iter())
-        .map(|(short, made)| {
-            let annotations = made.spec.annotations.as_ref();
+        .map(|(short, pending)| {
+            let annotations = pending.spec.annotations.as_ref();
             let name = annotations.map(|annotations| annotations.name.clone());
             (short.clone(), name.unwrap_or_default())
         })
         .collect();
     let mut jobs = BTreeMap::new();
-    for made in services.values_mut() {
-        made.waits.retain(|wait| is_there(wait, &names, idle));
-        for wait in &made.waits {
-            made.spec.depends_on.push(Dependency {
-                service: names[&wait.service].clone(),
-                condition: wait.condition.into(),
+    for pending in services.values_mut() {
+        pending.dependencies.retain(|dependency| exists(dependency, &names, inactive));
+        for dependency in &pending.dependencies {
+            pending.spec.depends_on.push(Dependency {
+                service: names[&dependency.service].clone(),
+                condition: dependency.condition.into(),
             });
-            if wait.condition == DependencyCondition::Completed {
-                jobs.insert(wait.service.clone(), wait.field.clone());
+            if dependency.condition == DependencyCondition::Completed {
+                jobs.insert(dependency.service.clone(), dependency.field.clone());
             }
         }
     }
     for (name, waiting) in jobs {
-        if let Some(made) = services.get_mut(&name) {
-            as_job(&name, made, &waiting);
+        if let Some(pending) = services.get_mut(&name) {
+            as_job(&name, pending, &waiting);
         }
     }
-    find_circle(services);
+    report_cycle(services);
 }
 
-fn is_there(wait: &Wait<'_>, names: &BTreeMap<String, String>, idle: &BTreeSet<String>) -> bool {
-    let name = &wait.service;
-    let is_there = names.contains_key(name);
-    if !is_there && wait.is_required {
-        wait.field.problem(match idle.contains(name) {
-            true => format!("the service {name:?} is in a profile that is not chosen: choose it, or say required: false"),
+fn exists(dependency: &DependsOn<'_>, names: &BTreeMap<String, String>, inactive: &BTreeSet<String>) -> bool {
+    let name = &dependency.service;
+    let exists = names.contains_key(name);
+    if !exists && dependency.is_required {
+        dependency.field.problem(match inactive.contains(name) {
+            true => format!("the service {name:?} is in an inactive profile: enable it with --profile, or set required: false"),
             false => format!("there is no service {name:?}"),
         });
     }
-    is_there
+    exists
 }
 
-/// Others wait until this service has ended well, which only jobs do.
-fn as_job(name: &str, made: &mut Made<'_>, waiting: &Field<'_>) {
-    let mode = made.spec.mode.and_then(|mode| mode.mode);
+/// Turns a service into a job because another waits for its completion; only jobs complete.
+fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
+    let mode = pending.spec.mode.and_then(|mode| mode.mode);
     let replicas = match mode {
         Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)) => return,
-        Some(Mode::Replicated(replicated)) if made.is_modeless => replicated.replicas,
+        Some(Mode::Replicated(replicated)) if pending.has_default_mode => replicated.replicas,
         _ => {
             waiting.problem(format!(
-                "{name} never ends: give it deploy.mode: replicated-job"
+                "{name} never completes: set its deploy.mode: replicated-job"
             ));
             return;
         }
     };
-    made.spec.mode = Some(ServiceMode {
+    pending.spec.mode = Some(ServiceMode {
         mode: Some(job(replicas)),
     });
-    let restart = made.spec.task.as_ref().and_then(|task| task.restart);
+    let restart = pending.spec.task.as_ref().and_then(|task| task.restart);
     if restart.is_some_and(|policy| policy.condition() == RestartCondition::Any) {
-        waiting.problem(format!("{name} never ends: give it restart: on-failure"));
+        waiting.problem(format!("{name} never completes: set its restart: on-failure"));
     }
-    made.field
-        .warn("runs as a job, since others wait for its end");
+    pending.field
+        .warn("runs as a job, because another service waits for it to complete");
 }
 
-/// Tells of services that wait for each other.
-fn find_circle(services: &BTreeMap<String, Made<'_>>) {
-    // Those that can start are taken out one after the other.
+/// Reports a dependency cycle, if there is one.
+fn report_cycle(services: &BTreeMap<String, PendingService<'_>>) {
+    // Topological sort: repeatedly remove services whose dependencies are all removed.
     let mut missing: BTreeMap<&str, usize> = BTreeMap::new();
     let mut waiting: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, made) in services {
-        missing.insert(name, made.waits.len());
-        for wait in &made.waits {
-            waiting.entry(&wait.service).or_default().push(name);
+    for (name, pending) in services {
+        missing.insert(name, pending.dependencies.len());
+        for dependency in &pending.dependencies {
+            waiting.entry(&dependency.service).or_default().push(name);
         }
     }
     let mut free: Vec<&str> = (missing.iter())
@@ -187,21 +188,21 @@ fn find_circle(services: &BTreeMap<String, Made<'_>>) {
             }
         }
     }
-    // Whoever is left waits for another one that is left: sooner or later the way comes back.
-    let mut way: Vec<&str> = missing.keys().next().copied().into_iter().collect();
-    while let Some(name) = way.last() {
+    // Each remaining service depends on another remaining one, so following them finds a cycle.
+    let mut path: Vec<&str> = missing.keys().next().copied().into_iter().collect();
+    while let Some(name) = path.last() {
         let next = services[*name]
-            .waits
+            .dependencies
             .iter()
-            .find(|wait| missing.contains_key(wait.service.as_str()));
+            .find(|dependency| missing.contains_key(dependency.service.as_str()));
         let Some(next) = next else { return };
-        if let Some(start) = way.iter().position(|seen| *seen == next.service) {
-            way.push(&next.service);
-            let shown = way[start..].join(" → ");
+        if let Some(start) = path.iter().position(|seen| *seen == next.service) {
+            path.push(&next.service);
+            let shown = path[start..].join(" → ");
             next.field
-                .problem(format!("services wait for each other: {shown}"));
+                .problem(format!("dependency cycle: {shown}"));
             return;
         }
-        way.push(&next.service);
+        path.push(&next.service);
     }
 }

@@ -1,4 +1,5 @@
-//! `deploy` of a service, and the older keys that say the same: how many tasks, where, and how they are replaced.
+//! Converts a service's `deploy` section and its legacy equivalents: replicas, placement,
+//! resources, and restart and update policies.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +13,9 @@ use swarm_proto::v1::{
 
 use super::fields::{Field, Fields};
 use crate::service::host::gpus;
-use crate::service::load::silence;
+use crate::service::autoscale::silence;
 
-/// `autoscale`, `on_silence` and `schedule` are our own.
+/// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are extensions of Compose.
 pub const KEYS: [&str; 12] = [
     "autoscale",
     "endpoint_mode",
@@ -30,13 +31,13 @@ pub const KEYS: [&str; 12] = [
     "update_config",
 ];
 
-/// A service with its section `deploy`.
+/// A service and its `deploy` section.
 pub struct Deploy<'a> {
     pub service: &'a Fields<'a>,
     pub deploy: Fields<'a>,
 }
 
-/// What two keys can say, of which the first is the newer one.
+/// Reads a setting that has both a current and a legacy key. Reports a problem if they disagree.
 fn either<'a, T: PartialEq>(
     new: Option<Field<'a>>,
     old: Option<Field<'a>>,
@@ -50,14 +51,14 @@ fn either<'a, T: PartialEq>(
         && new_value != old_value
     {
         old.problem(format!(
-            "says something else than {}: leave one out",
+            "conflicts with {}: remove one of them",
             new.key
         ));
     }
     new_value.or(old_value)
 }
 
-/// One entry of `gpus`, or of the devices that are reserved.
+/// Converts one entry of `gpus` or `reservations.devices` into CDI device names.
 fn by_name(item: &Field<'_>) -> Vec<HostDevice> {
     let fields = item.map(&["capabilities", "count", "device_ids", "driver", "options"]);
     let ids = fields.texts("device_ids");
@@ -66,12 +67,12 @@ fn by_name(item: &Field<'_>) -> Vec<HostDevice> {
     }
     let kinds = fields.get("capabilities");
     if let Some(kinds) = kinds.filter(|kinds| !kinds.texts().iter().any(|kind| kind == "gpu")) {
-        kinds.wrong("must be [gpu], or have `driver: cdi` beside it");
+        kinds.invalid("must be [gpu], unless `driver: cdi` is set");
     }
     let count = fields
         .get("count")
         .filter(|count| count.node.text() != Some("all"));
-    match count.and_then(|count| count.whole::<u32>()) {
+    match count.and_then(|count| count.integer::<u32>()) {
         Some(count) => (0..count.min(64))
             .map(|number| gpus(&number.to_string()))
             .collect(),
@@ -95,7 +96,7 @@ impl<'a> Deploy<'a> {
         let replicas = self.deploy.get("replicas");
         let given = replicas.clone().or_else(|| self.service.get("scale"));
         let replicas = either(replicas, self.service.get("scale"), |field| {
-            field.whole::<u64>()
+            field.integer::<u64>()
         });
         let autoscale = self.autoscale();
         let replicated = Mode::Replicated(ReplicatedMode {
@@ -103,7 +104,7 @@ impl<'a> Deploy<'a> {
             autoscale,
         });
         let mode = self.deploy.get("mode").and_then(|mode| {
-            mode.word(&[
+            mode.keyword(&[
                 ("replicated", replicated),
                 ("global", Mode::Global(GlobalMode {})),
                 ("replicated-job", job(replicas)),
@@ -112,10 +113,10 @@ impl<'a> Deploy<'a> {
         });
         let mode = mode.unwrap_or(replicated);
         if let (Mode::Global(_) | Mode::GlobalJob(_), Some(given)) = (mode, given) {
-            given.problem("a global service has one task on each node: leave this out");
+            given.problem("a global service has one task on each node: remove this key");
         }
         if let Some(given) = self.deploy.get("autoscale").filter(|_| mode != replicated) {
-            given.problem("only a replicated service has a range of replicas");
+            given.problem("only a replicated service can be autoscaled");
         }
         ServiceMode { mode: Some(mode) }
     }
@@ -129,7 +130,7 @@ impl<'a> Deploy<'a> {
             "min",
             "requests",
         ]);
-        let number = |key| fields.get(key)?.whole();
+        let number = |key| fields.get(key)?.integer();
         let target = Usage {
             nano_cpus: fields
                 .get("cpus")
@@ -142,7 +143,7 @@ impl<'a> Deploy<'a> {
             requests: number("requests").unwrap_or(0),
         };
         if fields.get("max").is_none() {
-            fields.field.problem("needs max: the most replicas");
+            fields.field.problem("must set max, the maximum number of replicas");
         }
         Some(Autoscale {
             min: number("min").unwrap_or(1),
@@ -161,7 +162,7 @@ impl<'a> Deploy<'a> {
     pub fn endpoint_mode(&self) -> EndpointMode {
         let mode = self.deploy.get("endpoint_mode");
         let mode = mode.and_then(|mode| {
-            mode.word(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)])
+            mode.keyword(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::Dnsrr)])
         });
         mode.unwrap_or_default()
     }
@@ -184,7 +185,7 @@ impl<'a> Deploy<'a> {
             (part != Resources::default()).then_some(part)
         };
         let pids = either(limits.get("pids"), old("pids_limit"), |field| {
-            field.whole::<i64>()
+            field.integer::<i64>()
         });
         let requirements = ResourceRequirements {
             limits: part(
@@ -197,18 +198,18 @@ impl<'a> Deploy<'a> {
                     field.size()
                 }),
             ),
-            // 0 and -1 are no limit.
+            // 0 and -1 mean no limit.
             pids_limit: pids.unwrap_or_default().max(0),
         };
         (requirements != ResourceRequirements::default()).then_some(requirements)
     }
 
-    /// Devices by name, from both places that a file may have them in.
+    /// Returns the CDI devices from `gpus` and `deploy.resources.reservations.devices`.
     pub fn devices(&self) -> Vec<HostDevice> {
-        // Its other keys have been looked at by `resources`.
+        // `resources` has already checked for unknown keys.
         let resources = self.deploy.get("resources");
-        let reserved = resources.and_then(|field| field.quietly().get("reservations"));
-        let reserved = reserved.map(|field| field.quietly().items("devices"));
+        let reserved = resources.and_then(|field| field.unchecked().get("reservations"));
+        let reserved = reserved.map(|field| field.unchecked().items("devices"));
         let items = match self.service.get("gpus") {
             Some(all) if all.node.text() == Some("all") => return vec![gpus("all")],
             Some(list) => list.items(),
@@ -219,10 +220,10 @@ impl<'a> Deploy<'a> {
     }
 
     pub fn generic_resources(&self) -> BTreeMap<String, u64> {
-        // Its other keys have been looked at by `resources`.
+        // `resources` has already checked for unknown keys.
         let resources = self.deploy.get("resources");
-        let reserved = resources.and_then(|field| field.quietly().get("reservations"));
-        let items = reserved.map(|field| field.quietly().items("generic_resources"));
+        let reserved = resources.and_then(|field| field.unchecked().get("reservations"));
+        let items = reserved.map(|field| field.unchecked().items("generic_resources"));
         let resource = |item: Field<'_>| {
             let spec = item.map(&["discrete_resource_spec"]);
             let spec = spec.section("discrete_resource_spec", &["kind", "value"]);
@@ -232,7 +233,7 @@ impl<'a> Deploy<'a> {
                     "must have a kind, e.g. discrete_resource_spec: {kind: gpu, value: 1}",
                 );
             }
-            let count = spec.get("value").map_or(Some(1), |field| field.whole());
+            let count = spec.get("value").map_or(Some(1), |field| field.integer());
             Some((kind, count?))
         };
         items
@@ -242,7 +243,7 @@ impl<'a> Deploy<'a> {
             .collect()
     }
 
-    /// `restart_policy`, or what `restart` says.
+    /// Converts `deploy.restart_policy`, falling back to `restart`.
     pub fn restart(&self) -> Option<RestartPolicy> {
         if let Some(policy) = self.deploy.get("restart_policy") {
             return Some(self.policy(&policy));
@@ -258,7 +259,7 @@ impl<'a> Deploy<'a> {
             }
             ("on-failure", Ok(attempts)) => (RestartCondition::OnFailure, attempts),
             _ => {
-                field.wrong("must be no, always, unless-stopped or on-failure:3");
+                field.invalid("must be no, always, unless-stopped or on-failure:3");
                 return None;
             }
         };
@@ -271,14 +272,14 @@ impl<'a> Deploy<'a> {
 
     fn check_condition(&self, field: &Field<'_>, condition: RestartCondition) {
         if self.is_job() && condition == RestartCondition::Any {
-            field.wrong("must let a job end, e.g. on-failure");
+            field.invalid("must allow a job to complete, e.g. on-failure");
         }
     }
 
     fn policy(&self, field: &Field<'_>) -> RestartPolicy {
         let fields = field.map(&["condition", "delay", "max_attempts", "window"]);
         let condition = fields.get("condition").and_then(|field| {
-            let condition = field.word(&[
+            let condition = field.keyword(&[
                 ("any", RestartCondition::Any),
                 ("none", RestartCondition::None),
                 ("on-failure", RestartCondition::OnFailure),
@@ -290,7 +291,7 @@ impl<'a> Deploy<'a> {
             true => RestartCondition::OnFailure,
             false => RestartCondition::Any,
         };
-        let attempts = fields.get("max_attempts").and_then(|field| field.whole());
+        let attempts = fields.get("max_attempts").and_then(|field| field.integer());
         RestartPolicy {
             condition: condition.unwrap_or(default).into(),
             delay: fields.get("delay").and_then(|field| field.duration()),
@@ -311,7 +312,7 @@ impl<'a> Deploy<'a> {
         let preference = |item: Field<'_>| {
             let spread = item.map(&["spread"]).text("spread");
             if spread.is_empty() {
-                item.wrong("must name what tasks are spread over, e.g. spread: node.labels.zone");
+                item.invalid("must name the label to spread tasks over, e.g. spread: node.labels.zone");
             }
             PlacementPreference {
                 preference: Some(placement_preference::Preference::Spread(SpreadOver {
@@ -321,7 +322,7 @@ impl<'a> Deploy<'a> {
         };
         let most = fields
             .get("max_replicas_per_node")
-            .and_then(|field| field.whole());
+            .and_then(|field| field.integer());
         let placement = Placement {
             constraints,
             preferences: fields
@@ -335,7 +336,7 @@ impl<'a> Deploy<'a> {
         (placement != Placement::default()).then_some(placement)
     }
 
-    /// `update_config` or `rollback_config`.
+    /// Converts `update_config` or `rollback_config`.
     pub fn rolling(&self, key: &str) -> Option<UpdateConfig> {
         let fields = self.deploy.get(key)?.map(&[
             "delay",
@@ -358,16 +359,16 @@ impl<'a> Deploy<'a> {
         ];
         let action = fields
             .get("failure_action")
-            .and_then(|field| field.word(&actions));
-        let order = fields.get("order").and_then(|field| field.word(&orders));
-        let parallelism = fields.get("parallelism").and_then(|field| field.whole());
+            .and_then(|field| field.keyword(&actions));
+        let order = fields.get("order").and_then(|field| field.keyword(&orders));
+        let parallelism = fields.get("parallelism").and_then(|field| field.integer());
         let ratio = fields.get("max_failure_ratio").and_then(|field| {
             field.read("must be a number from 0 to 1, e.g. 0.25", |text| {
                 let ratio = text.parse::<f32>().ok();
                 ratio.filter(|ratio| (0.0..=1.0).contains(ratio)).ok_or(())
             })
         });
-        // Zero is the default, as with Docker: without any watch no failure would be seen.
+        // As in Docker, zero selects the default: without monitoring, no failure would be detected.
         let monitor = fields.get("monitor").and_then(|field| field.duration());
         let monitor = monitor.filter(|span| span.seconds != 0 || span.nanos != 0);
         Some(UpdateConfig {
@@ -383,14 +384,14 @@ impl<'a> Deploy<'a> {
     pub fn schedule(&self) -> Option<JobSchedule> {
         let field = self.deploy.get("schedule")?;
         if !self.is_job() {
-            field.problem("is for jobs: add mode: replicated-job");
+            field.problem("applies only to jobs: add mode: replicated-job");
         }
         let (cron, zone, overlap) = match field.is_map() {
             false => (Some(field.clone()), String::new(), None),
             true => {
                 let fields = field.map(&["cron", "overlap", "time_zone"]);
                 let overlap = fields.get("overlap").and_then(|field| {
-                    field.word(&[
+                    field.keyword(&[
                         ("skip", Overlap::Skip),
                         ("replace", Overlap::Replace),
                         ("allow", Overlap::Allow),
@@ -401,7 +402,7 @@ impl<'a> Deploy<'a> {
         };
         let rule = "must be minute, hour, day, month and weekday, e.g. \"*/5 * * * *\"";
         let Some(cron) = cron else {
-            field.wrong(rule);
+            field.invalid(rule);
             return None;
         };
         let five = |text: &str| match text.split_whitespace().count() {
@@ -416,7 +417,7 @@ impl<'a> Deploy<'a> {
     }
 }
 
-/// A run of so many tasks, all at the same time.
+/// Returns the mode of a job that runs all its `replicas` tasks concurrently.
 pub fn job(replicas: Option<u64>) -> Mode {
     Mode::ReplicatedJob(ReplicatedJob {
         total_completions: replicas,
@@ -424,7 +425,7 @@ pub fn job(replicas: Option<u64>) -> Mode {
     })
 }
 
-/// "linux/amd64"
+/// Converts a platform such as "linux/amd64" into placement constraints.
 fn of_platform(field: &Field<'_>) -> Vec<String> {
     let Some(text) = field.text() else {
         return Vec::new();
@@ -436,7 +437,7 @@ fn of_platform(field: &Field<'_>) -> Vec<String> {
     );
     let is_plain = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if system != "linux" || !is_plain(architecture) {
-        field.wrong("must be a platform of Linux, e.g. linux/amd64");
+        field.invalid("must be a Linux platform, e.g. linux/amd64");
         return Vec::new();
     }
     let mut constraints = vec![format!("node.platform.os=={system}")];

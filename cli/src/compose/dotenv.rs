@@ -1,19 +1,19 @@
-//! Files of variables: `.env`, and what `env_file` names. Pure.
+//! Parses environment files: `.env` and the files named by `env_file`. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::interpolate::Filling;
+use super::interpolate::Interpolator;
 
-/// Bytes of all values of one file, once their variables are filled in.
+/// Maximum total size of the values in one file after interpolation, in bytes.
 const VALUES_BYTES_MAX: usize = 16 << 20;
 
-/// Variables in their order. Without "=" there is no value.
+/// Variables in file order. A line without "=" has no value.
 pub type Variables = Vec<(String, Option<String>)>;
-/// Number of the line, and what is wrong with it.
-type Wrong = (usize, String);
+/// A line number and an error message.
+type ParseError = (usize, String);
 
-/// Reads lines of `KEY=value`, with quotes, comments and variables as Compose has them.
-pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variables, Wrong> {
+/// Parses `KEY=value` lines, with Compose's rules for quotes, comments and interpolation.
+pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variables, ParseError> {
     let mut variables = Variables::new();
     let mut known = BTreeMap::new();
     let mut rest = text;
@@ -23,7 +23,7 @@ pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variab
         if let Some((name, Some(value))) = &variable {
             bytes += value.len();
             if bytes > VALUES_BYTES_MAX {
-                let message = "the values have more than 16 MB with their variables filled in";
+                let message = "the values total more than 16 MB after interpolation";
                 return Err((line, message.to_owned()));
             }
             known.insert(name.clone(), value.clone());
@@ -38,7 +38,7 @@ pub fn read(text: &str, outer: &dyn Fn(&str) -> Option<String>) -> Result<Variab
     Ok(variables)
 }
 
-/// Reads lines of `KEY=value` as they are: `format: raw`.
+/// Parses `KEY=value` lines without quoting or interpolation (`format: raw`).
 pub fn raw(text: &str) -> Variables {
     let lines = text.lines().map(str::trim_start);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -49,14 +49,14 @@ pub fn raw(text: &str) -> Variables {
     lines.map(pair).collect()
 }
 
-type One<'t> = (Option<(String, Option<String>)>, &'t str);
+type ParsedLine<'t> = (Option<(String, Option<String>)>, &'t str);
 
-/// The first variable of the text, if its first line has one, and what comes after it.
+/// Parses the variable on the first line, if any. Also returns the remaining text.
 fn one<'t>(
     text: &'t str,
     before: &BTreeMap<String, String>,
     outer: &dyn Fn(&str) -> Option<String>,
-) -> Result<One<'t>, String> {
+) -> Result<ParsedLine<'t>, String> {
     let (line, after) = text.split_once('\n').unwrap_or((text, ""));
     let start = line.trim();
     if start.is_empty() || start.starts_with('#') {
@@ -72,11 +72,11 @@ fn one<'t>(
     if end == start.len() {
         return Ok((Some((key.to_owned(), None)), after));
     }
-    // The value may go on in the next lines, if it has quotes.
+    // A quoted value may span several lines.
     let value = &text[line.len() - start.len() + end + 1..];
     let value = value.trim_start_matches([' ', '\t']);
     let variable = |name: &str| outer(name).or_else(|| before.get(name).cloned());
-    let mut filling = Filling {
+    let mut interpolator = Interpolator {
         variable: &variable,
         unset: BTreeSet::new(),
     };
@@ -87,7 +87,7 @@ fn one<'t>(
         }
         Some('"') => {
             let (value, after) = quoted(&value[1..], '"')?;
-            (filling.fill(&unescaped(value))?, after)
+            (interpolator.interpolate(&unescaped(value))?, after)
         }
         _ => {
             let (value, after) = value.split_once('\n').unwrap_or((value, ""));
@@ -97,13 +97,13 @@ fn one<'t>(
                 value.find(" #")
             };
             let value = value[..end.unwrap_or(value.len())].trim();
-            (filling.fill(value)?, after)
+            (interpolator.interpolate(value)?, after)
         }
     };
     Ok((Some((key.to_owned(), Some(value))), after))
 }
 
-/// What stands before the closing quote, and the lines after that one.
+/// Returns the text up to the closing quote, and the lines that follow it.
 fn quoted(text: &str, quote: char) -> Result<(&str, &str), String> {
     let mut is_escaped = false;
     for (at, next) in text.char_indices() {
@@ -113,7 +113,7 @@ fn quoted(text: &str, quote: char) -> Result<(&str, &str), String> {
             return match comment.trim() {
                 "" => Ok((&text[..at], after)),
                 comment if comment.starts_with('#') => Ok((&text[..at], after)),
-                _ => Err(format!("nothing may stand after the closing {quote}")),
+                _ => Err(format!("unexpected text after the closing {quote}")),
             };
         }
         is_escaped = next == '\\' && !is_escaped && quote == '"';
@@ -133,7 +133,7 @@ fn unescaped(text: &str) -> String {
             Some('n') => plain.push('\n'),
             Some('r') => plain.push('\r'),
             Some('t') => plain.push('\t'),
-            // Not the beginning of a variable.
+            // Keep the interpolator from treating this as a variable.
             Some('$') => plain.push_str("$$"),
             Some(other @ ('"' | '\\')) => plain.push(other),
             Some(other) => plain.extend(['\\', other]),
@@ -200,7 +200,7 @@ mod tests {
             ("A=1\nno key=2", 2, "a line must be KEY=value, e.g. TZ=UTC"),
             ("\n=x", 2, "a line must be KEY=value, e.g. TZ=UTC"),
             ("A='x\ny", 1, "a value that begins with ' must end with it"),
-            ("A=\"x\" y", 1, "nothing may stand after the closing \""),
+            ("A=\"x\" y", 1, "unexpected text after the closing \""),
         ] {
             assert_eq!(read(text, &outer), Err((line, what.to_owned())));
         }

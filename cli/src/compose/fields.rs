@@ -1,4 +1,5 @@
-//! Reads values as what their keys want: texts, numbers, lists, maps. What does not fit is told with its place.
+//! Typed access to YAML values: strings, numbers, lists and maps. A value of the wrong type is
+//! reported with its key and location.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -7,26 +8,26 @@ use super::context::Context;
 use super::yaml::{Map, Node, Value};
 use crate::output::human;
 
-/// Characters of a value that a message repeats.
+/// Maximum number of characters of a value quoted in a message.
 const SHOWN: usize = 60;
 
-/// A value under its key.
+/// A YAML value with its key path.
 #[derive(Clone)]
 pub struct Field<'a> {
-    pub all: &'a Context<'a>,
+    pub context: &'a Context<'a>,
     pub node: &'a Node,
-    /// "services.web.ports"
+    /// The key path, e.g. "services.web.ports".
     pub key: String,
 }
 
-/// A map whose keys are known.
+/// A YAML map with a fixed set of keys.
 #[derive(Clone)]
 pub struct Fields<'a> {
     pub field: Field<'a>,
     map: Option<&'a Map>,
 }
 
-/// One of "KEY=value" or "KEY: value".
+/// An entry written as "KEY=value" or "KEY: value".
 pub struct Pair<'a> {
     pub name: String,
     pub value: Option<String>,
@@ -34,25 +35,25 @@ pub struct Pair<'a> {
 }
 
 impl<'a> Field<'a> {
-    pub fn new(all: &'a Context<'a>, node: &'a Node, key: impl Into<String>) -> Self {
+    pub fn new(context: &'a Context<'a>, node: &'a Node, key: impl Into<String>) -> Self {
         let key = key.into();
-        Self { all, node, key }
+        Self { context, node, key }
     }
 
     pub fn problem(&self, message: impl Into<String>) {
-        if !matches!(self.node.value, Value::Broken) {
-            self.all.problem(self.node.place, &self.key, message);
+        if !matches!(self.node.value, Value::Invalid) {
+            self.context.problem(self.node.location, &self.key, message);
         }
     }
 
     pub fn warn(&self, message: impl Into<String>) {
-        self.all.warn(self.node.place, &self.key, message);
+        self.context.warn(self.node.location, &self.key, message);
     }
 
-    /// The rule that the value breaks, and the value.
-    pub fn wrong(&self, rule: &str) {
+    /// Reports that the value violates `rule`, quoting the value.
+    pub fn invalid(&self, rule: &str) {
         let given = match &self.node.value {
-            Value::Null | Value::Broken => "nothing".to_owned(),
+            Value::Null | Value::Invalid => "nothing".to_owned(),
             Value::List(_) => "a list".to_owned(),
             Value::Map(_) => "a map".to_owned(),
             Value::Text { text, .. } => match text.char_indices().nth(SHOWN) {
@@ -67,14 +68,14 @@ impl<'a> Field<'a> {
         matches!(self.node.value, Value::Map(_))
     }
 
-    /// Whether the value is an empty one, or says no.
-    pub fn asks_nothing(&self) -> bool {
+    /// Returns whether the value is null, empty or "false".
+    pub fn is_empty_or_false(&self) -> bool {
         match &self.node.value {
             Value::Null => true,
             Value::Text { text, .. } => matches!(text.as_str(), "" | "false"),
             Value::List(items) => items.is_empty(),
             Value::Map(map) => map.is_empty(),
-            Value::Broken => false,
+            Value::Invalid => false,
         }
     }
 
@@ -83,31 +84,31 @@ impl<'a> Field<'a> {
             "" => name.to_owned(),
             key => format!("{key}.{name}"),
         };
-        Self::new(self.all, node, key)
+        Self::new(self.context, node, key)
     }
 
     pub fn text(&self) -> Option<&'a str> {
         let text = self.node.text();
         if text.is_none() {
-            self.wrong("must be a text");
+            self.invalid("must be a string");
         }
         text
     }
 
-    /// The value as `read` takes it.
+    /// Parses the value with `read`, and reports `rule` if that fails.
     pub fn read<T, E>(&self, rule: &str, read: impl Fn(&str) -> Result<T, E>) -> Option<T> {
         let value = self.node.text().and_then(|text| read(text.trim()).ok());
         if value.is_none() {
-            self.wrong(rule);
+            self.invalid(rule);
         }
         value
     }
 
-    pub fn whole<T: FromStr>(&self) -> Option<T> {
+    pub fn integer<T: FromStr>(&self) -> Option<T> {
         self.read("must be a whole number, e.g. 3", str::parse)
     }
 
-    pub fn yes(&self) -> Option<bool> {
+    pub fn boolean(&self) -> Option<bool> {
         self.read("must be true or false", |text| {
             match text.to_ascii_lowercase().as_str() {
                 "true" | "yes" | "on" | "y" => Ok(true),
@@ -128,12 +129,12 @@ impl<'a> Field<'a> {
 
     pub fn cpus(&self) -> Option<i64> {
         self.read(
-            "must be a number of processors, e.g. 0.5",
+            "must be a number of CPUs, e.g. 0.5",
             human::parse_cpus,
         )
     }
 
-    /// Permissions of a file. Without a zero before it a number would be read as another one.
+    /// Parses an octal file mode. Unquoted, it needs a leading zero, or YAML would make it decimal.
     pub fn mode(&self) -> Option<u32> {
         let is_quoted = matches!(
             &self.node.value,
@@ -142,7 +143,7 @@ impl<'a> Field<'a> {
                 ..
             }
         );
-        self.read("must be octal with a zero before it, e.g. 0440", |text| {
+        self.read("must be octal with a leading zero, e.g. 0440", |text| {
             let digits = text.strip_prefix("0o").unwrap_or(text);
             let mode = u32::from_str_radix(digits, 8).map_err(drop)?;
             match (text.starts_with('0') || is_quoted) && mode <= 0o7777 {
@@ -152,8 +153,8 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// One of some words.
-    pub fn word<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
+    /// Parses one of the given keywords into its associated value.
+    pub fn keyword<T: Copy>(&self, words: &[(&str, T)]) -> Option<T> {
         let names: Vec<&str> = words.iter().map(|(name, _)| *name).collect();
         let rule = match names.split_last() {
             Some((last, rest)) if !rest.is_empty() => {
@@ -167,23 +168,23 @@ impl<'a> Field<'a> {
         })
     }
 
-    /// The members of a list.
+    /// Returns the items of a list.
     pub fn items(&self) -> Vec<Self> {
         match &self.node.value {
             Value::List(items) => items.iter().map(|item| self.item(item)).collect(),
             Value::Null => Vec::new(),
             _ => {
-                self.wrong("must be a list, e.g. [a, b]");
+                self.invalid("must be a list, e.g. [a, b]");
                 Vec::new()
             }
         }
     }
 
     fn item(&self, node: &'a Node) -> Self {
-        Self::new(self.all, node, self.key.clone())
+        Self::new(self.context, node, self.key.clone())
     }
 
-    /// The members of a list, or the one text that there is.
+    /// Returns the items of a list, treating a single string as a list of one.
     pub fn one_or_more(&self) -> Vec<Self> {
         match &self.node.value {
             Value::Text { .. } => vec![self.clone()],
@@ -191,14 +192,14 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The texts of a list, or the one that there is.
+    /// Returns the strings of a list, treating a single string as a list of one.
     pub fn texts(&self) -> Vec<String> {
         let all = self.one_or_more();
         let texts = all.iter().filter_map(Field::text);
         texts.map(str::to_owned).collect()
     }
 
-    /// The members of a map whose keys are names.
+    /// Returns the entries of a map whose keys are user-chosen names.
     pub fn entries(&self) -> Vec<(&'a str, Self)> {
         match &self.node.value {
             Value::Map(map) => (map.iter())
@@ -206,19 +207,19 @@ impl<'a> Field<'a> {
                 .collect(),
             Value::Null => Vec::new(),
             _ => {
-                self.wrong("must be a map, e.g. name: value");
+                self.invalid("must be a map, e.g. name: value");
                 Vec::new()
             }
         }
     }
 
-    /// A map that has these keys and no others, but for those that begin with "x-".
+    /// Reads a map, and reports every key that is neither in `known` nor starts with "x-".
     pub fn map(&self, known: &[&str]) -> Fields<'a> {
         let map = match &self.node.value {
             Value::Map(map) => Some(map),
             Value::Null => None,
             _ => {
-                self.wrong(&format!(
+                self.invalid(&format!(
                     "must be a map, e.g. {}: …",
                     known.first().unwrap_or(&"")
                 ));
@@ -237,8 +238,8 @@ impl<'a> Field<'a> {
         fields
     }
 
-    /// The same map for a second look: unknown keys have been told.
-    pub fn quietly(&self) -> Fields<'a> {
+    /// Reads a map without checking its keys, for a map that was already checked.
+    pub fn unchecked(&self) -> Fields<'a> {
         Fields {
             field: self.clone(),
             map: self.node.map(),
@@ -246,17 +247,17 @@ impl<'a> Field<'a> {
     }
 
     fn unknown(&self, name: &str, known: &[&str]) {
-        let near = match self.all.is_full() {
+        let near = match self.context.is_full() {
             true => None,
             false => nearest(name, known),
         };
         self.problem(match near {
-            Some(near) => format!("there is no such key: did you mean `{near}`?"),
-            None => "there is no such key".to_owned(),
+            Some(near) => format!("unknown key: did you mean `{near}`?"),
+            None => "unknown key".to_owned(),
         });
     }
 
-    /// What is written as a list of "KEY=value" or as a map.
+    /// Reads pairs written either as a list of "KEY=value" or as a map.
     pub fn pairs(&self) -> Vec<Pair<'a>> {
         if !self.is_map() {
             return self.items().into_iter().filter_map(Pair::of_line).collect();
@@ -272,7 +273,7 @@ impl<'a> Field<'a> {
         self.entries().into_iter().map(pair).collect()
     }
 
-    /// Pairs of which one without a value has an empty one.
+    /// Reads pairs as labels, where a missing value is the empty string.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let pairs = self.pairs().into_iter();
         pairs
@@ -298,13 +299,13 @@ impl<'a> Pair<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// The value of a key, if there is one.
+    /// Returns the value of a key, unless it is missing or null.
     pub fn get(&self, name: &str) -> Option<Field<'a>> {
         let node = self.map?.get(name).filter(|node| !node.is_null())?;
         Some(self.field.below(node, name))
     }
 
-    /// The keys that have a value, but for those that begin with "x-".
+    /// Returns the non-null entries, except for "x-" extension keys.
     pub fn given(&self) -> Vec<(&'a str, Field<'a>)> {
         let all = self.map.into_iter().flatten();
         all.filter(|(name, node)| !name.starts_with("x-") && !node.is_null())
@@ -312,7 +313,7 @@ impl<'a> Fields<'a> {
             .collect()
     }
 
-    /// The map of a key; without any value if there is none.
+    /// Returns the map under a key, or an empty map if the key is missing.
     pub fn section(&self, name: &str, known: &[&str]) -> Self {
         let none = || Self {
             field: self.field.clone(),
@@ -321,15 +322,15 @@ impl<'a> Fields<'a> {
         self.get(name).map_or_else(none, |field| field.map(known))
     }
 
-    /// The text of a key; empty if there is none.
+    /// Returns the string under a key, or an empty string if the key is missing.
     pub fn text(&self, name: &str) -> String {
         let text = self.get(name).and_then(|field| field.text());
         text.unwrap_or_default().to_owned()
     }
 
-    pub fn yes(&self, name: &str) -> bool {
-        let yes = self.get(name).and_then(|field| field.yes());
-        yes.unwrap_or_default()
+    pub fn boolean(&self, name: &str) -> bool {
+        let boolean = self.get(name).and_then(|field| field.boolean());
+        boolean.unwrap_or_default()
     }
 
     pub fn texts(&self, name: &str) -> Vec<String> {
@@ -348,7 +349,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The known name that differs in the fewest letters, if it is near.
+/// Returns the known name with the smallest edit distance, if it is close enough to suggest.
 pub fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
     if name.len() > 40 {
         return None;

@@ -1,4 +1,4 @@
-//! What a service wants of its nodes beyond what every container gets: devices, limits of the kernel, the log.
+//! Converts a service's host options: devices, namespaces, kernel limits, security and logging.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::output::human;
 
 pub fn host(service: &Fields<'_>) -> HostOptions {
     let oom_score = service.get("oom_score_adj");
-    let oom_score = oom_score.and_then(|field| field.whole());
+    let oom_score = oom_score.and_then(|field| field.integer());
     let size = service.get("shm_size").and_then(|field| field.size());
     let limits = limits(service);
     HostOptions {
-        privileged: service.yes("privileged"),
+        privileged: service.boolean("privileged"),
         devices: service.items("devices").iter().filter_map(device).collect(),
         device_cgroup_rules: service.texts("device_cgroup_rules"),
         pid_mode: namespace(service, "pid", &[("host", "host")]),
@@ -27,20 +27,20 @@ pub fn host(service: &Fields<'_>) -> HostOptions {
         sysctls: service.labels("sysctls"),
         oom_score_adj: oom_score.unwrap_or_default(),
         limits: (limits != CpuMemoryOptions::default()).then_some(limits),
-        open_stdin: service.yes("stdin_open"),
+        open_stdin: service.boolean("stdin_open"),
         domainname: service.text("domainname"),
         ..HostOptions::default()
     }
 }
 
 fn namespace(service: &Fields<'_>, key: &str, words: &[(&str, &str)]) -> String {
-    let mode = service.get(key).and_then(|field| field.word(words));
+    let mode = service.get(key).and_then(|field| field.keyword(words));
     mode.unwrap_or_default().to_owned()
 }
 
 fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
-    let whole = |key: &str| -> i64 {
-        let value = service.get(key).and_then(|field| field.whole());
+    let integer = |key: &str| -> i64 {
+        let value = service.get(key).and_then(|field| field.integer());
         value.unwrap_or_default()
     };
     let blkio = service.section(
@@ -55,11 +55,11 @@ fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
         ],
     );
     for (key, field) in blkio.given() {
-        if key != "weight" && !field.asks_nothing() {
-            field.problem("cannot be honoured: nodes have different devices, use `weight`");
+        if key != "weight" && !field.is_empty_or_false() {
+            field.problem("is not supported: nodes have different devices, use `weight`");
         }
     }
-    let weight = blkio.get("weight").and_then(|field| field.whole());
+    let weight = blkio.get("weight").and_then(|field| field.integer());
     let swap = service
         .get("memswap_limit")
         .and_then(|field| match field.node.text() {
@@ -67,21 +67,21 @@ fn limits(service: &Fields<'_>) -> CpuMemoryOptions {
             _ => field.size(),
         });
     CpuMemoryOptions {
-        cpu_shares: whole("cpu_shares"),
+        cpu_shares: integer("cpu_shares"),
         cpu_period: microseconds(service, "cpu_period"),
         cpu_quota: microseconds(service, "cpu_quota"),
         cpuset_cpus: service.text("cpuset"),
         memory_swap: swap.unwrap_or_default(),
         blkio_weight: weight.unwrap_or_default(),
-        oom_kill_disable: service.yes("oom_kill_disable"),
+        oom_kill_disable: service.boolean("oom_kill_disable"),
         memory_swappiness: service
             .get("mem_swappiness")
-            .and_then(|field| field.whole()),
+            .and_then(|field| field.integer()),
         ..CpuMemoryOptions::default()
     }
 }
 
-/// "50000", "50ms"
+/// Reads a number of microseconds ("50000") or a duration ("50ms").
 fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
     let read = |text: &str| match text.parse() {
         Ok(number) => Ok(number),
@@ -94,7 +94,7 @@ fn microseconds(service: &Fields<'_>, key: &str) -> i64 {
     value.unwrap_or_default()
 }
 
-/// "/dev/ttyUSB0:/dev/serial:rw"
+/// Reads a device mapping, e.g. "/dev/ttyUSB0:/dev/serial:rw".
 fn device(field: &Field<'_>) -> Option<HostDevice> {
     let (source, target, access) = match field.is_map() {
         true => {
@@ -126,7 +126,7 @@ fn device(field: &Field<'_>) -> Option<HostDevice> {
     };
     let access = or(access, "rwm");
     if !source.starts_with('/') || !access.chars().all(|letter| "rwm".contains(letter)) {
-        field.wrong("must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw");
+        field.invalid("must be the path of a device, e.g. /dev/ttyUSB0:/dev/ttyUSB0:rw");
         return None;
     }
     Some(HostDevice {
@@ -148,8 +148,8 @@ fn security(service: &Fields<'_>) -> Vec<String> {
             _ => false,
         };
         if !is_known {
-            field.wrong(
-                "must be one that nodes know, e.g. no-new-privileges:true or seccomp=unconfined",
+            field.invalid(
+                "must be a supported security option, e.g. no-new-privileges:true or seccomp=unconfined",
             );
         }
         Some(text.to_owned())
@@ -163,19 +163,19 @@ fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
         let (soft, hard) = match field.is_map() {
             true => {
                 let fields = field.map(&["hard", "soft"]);
-                let get = |key: &str| fields.get(key).and_then(|field| field.whole::<i64>());
+                let get = |key: &str| fields.get(key).and_then(|field| field.integer::<i64>());
                 let (soft, hard) = (get("soft"), get("hard"));
                 (soft.or(hard)?, hard.or(soft)?)
             }
             false => {
-                let both = field.whole::<i64>()?;
+                let both = field.integer::<i64>()?;
                 (both, both)
             }
         };
-        // -1 is no limit.
+        // -1 means no limit.
         if hard != -1 && (soft == -1 || soft > hard) {
             field.problem(format!(
-                "soft must not be more than hard (given: {soft} and {hard})"
+                "the soft limit must not exceed the hard limit (given: {soft} and {hard})"
             ));
         }
         Some(Ulimit {
@@ -194,11 +194,11 @@ fn ulimits(service: &Fields<'_>) -> Vec<Ulimit> {
 pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
     let logging = service
         .get("logging")
-        .filter(|field| !field.asks_nothing())?;
+        .filter(|field| !field.is_empty_or_false())?;
     let fields = logging.map(&["driver", "options"]);
     let name = fields.get("driver").map(|field| {
         let words = log_driver::DRIVERS.map(|word| (word, word));
-        field.word(&words).unwrap_or_default()
+        field.keyword(&words).unwrap_or_default()
     });
     let mut driver = LogDriver {
         name: name.unwrap_or(log_driver::DRIVERS[0]).to_owned(),
@@ -211,7 +211,7 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
             let value = field.node.text().unwrap_or_default();
             driver.options.insert((*name).to_owned(), value.to_owned());
         } else {
-            field.warn("has no effect: each line has its task");
+            field.warn("has no effect: each log line already identifies its task");
         }
     }
     let mut given = driver.clone();
@@ -220,12 +220,12 @@ pub fn log_driver(service: &Fields<'_>) -> Option<LogDriver> {
             break;
         };
         let Some((_, field)) = pairs.iter().find(|(name, _)| name == option) else {
-            // One that another one needs.
+            // The option is missing, but another option requires it.
             (options.iter()).for_each(|options| options.problem(error.to_string()));
             break;
         };
         match &error {
-            LogError::Value { must, .. } => field.wrong(&format!("must be {must}")),
+            LogError::Value { must, .. } => field.invalid(&format!("must be {must}")),
             _ => field.problem(error.to_string()),
         }
         given.options.remove(option);

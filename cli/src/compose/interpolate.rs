@@ -1,30 +1,30 @@
-//! Variables in texts: `$X`, `${X:-default}` and the like. Pure.
+//! Variable interpolation in Compose values: `$X`, `${X:-default}` and similar forms. Pure.
 
 use std::collections::BTreeSet;
 
-/// Defaults inside defaults.
+/// Maximum nesting depth of default values.
 const DEPTH_MAX: usize = 20;
-/// Bytes of a text once it is filled in.
+/// Maximum size of a string after interpolation, in bytes.
 const LENGTH_MAX: usize = 8 << 20;
 
-/// Where values come from, and which were missing.
-pub struct Filling<'a> {
+/// Substitutes variables in strings, and records the variables that are not set.
+pub struct Interpolator<'a> {
     pub variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Variables without a value that the text asks for.
+    /// Variables that were referenced but are not set.
     pub unset: BTreeSet<String>,
 }
 
-impl Filling<'_> {
-    /// Fills in a whole text.
-    pub fn fill(&mut self, text: &str) -> Result<String, String> {
+impl Interpolator<'_> {
+    /// Interpolates a whole string.
+    pub fn interpolate(&mut self, text: &str) -> Result<String, String> {
         let mut rest = text;
         self.part(&mut rest, 0, true)
     }
 
-    /// A text up to its end; inside of braces (`depth` above 0) up to the one that closes them.
+    /// Interpolates to the end of the string or, inside braces (`depth > 0`), to the closing brace.
     fn part(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         if depth > DEPTH_MAX {
-            return Err(format!("variables are more than {DEPTH_MAX} levels deep"));
+            return Err(format!("variables are nested more than {DEPTH_MAX} levels deep"));
         }
         let mut filled = String::new();
         loop {
@@ -45,12 +45,12 @@ impl Filling<'_> {
             }
             filled.push_str(&self.variable(rest, depth, is_used)?);
             if filled.len() > LENGTH_MAX {
-                return Err("has more than 8 MB with its variables".to_owned());
+                return Err("is larger than 8 MB after interpolation".to_owned());
             }
         }
     }
 
-    /// What stands behind a dollar sign.
+    /// Expands the expression that follows a dollar sign.
     fn variable(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         if let Some(after) = rest.strip_prefix('$') {
             *rest = after;
@@ -65,7 +65,7 @@ impl Filling<'_> {
             *rest = &rest[name.len()..];
             return Ok(self.plain(name, is_used));
         }
-        // Not the beginning of a variable: it stays, as in Compose.
+        // No variable follows, so the dollar sign is literal, as in Compose.
         Ok("$".to_owned())
     }
 
@@ -79,20 +79,20 @@ impl Filling<'_> {
 
     fn braced(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         let name = name(rest);
-        let wrong = || "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}".to_owned();
+        let invalid = || "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}".to_owned();
         if name.is_empty() {
-            return Err(wrong());
+            return Err(invalid());
         }
         *rest = &rest[name.len()..];
         if let Some(after) = rest.strip_prefix('}') {
             *rest = after;
             return Ok(self.plain(name, is_used));
         }
-        // With a colon an empty value is as good as none.
+        // With a colon, an empty value counts as unset.
         let after_colon = rest.strip_prefix(':');
         let operator = after_colon.unwrap_or(rest).chars().next();
         let Some(operator @ ('-' | '+' | '?')) = operator else {
-            return Err(wrong());
+            return Err(invalid());
         };
         *rest = &after_colon.unwrap_or(rest)[1..];
         let value =
@@ -111,7 +111,7 @@ impl Filling<'_> {
     }
 }
 
-/// The name of a variable at the beginning of a text; empty if there is none.
+/// Returns the variable name at the start of `text`; empty if there is none.
 fn name(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let name = &text[..end.unwrap_or(text.len())];
@@ -133,11 +133,11 @@ mod tests {
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        let mut filling = Filling {
+        let mut interpolator = Interpolator {
             variable: &variable,
             unset: BTreeSet::new(),
         };
-        filling.fill(text)
+        interpolator.interpolate(text)
     }
 
     #[test]
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_expressions_give_exact_messages() {
         for (text, message) in [
             ("${NONE:?say it}", "the variable NONE must be set: say it"),
             ("${EMPTY:?}", "the variable EMPTY must be set"),
@@ -180,7 +180,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn filling_never_panics(text in "[$A{}:?+é-]{0,30}") {
+        fn interpolation_never_panics(text in "[$A{}:?+é-]{0,30}") {
             let _ = filled(&text);
         }
     }

@@ -1,9 +1,9 @@
-//! The keys of a service: which have an effect, which have none, and which cannot be honoured.
+//! The keys of a Compose service, classified as supported, ignored or unsupported.
 
 use super::fields::Fields;
 
-/// They do what the Compose specification says, as far as `docs/compose-file.md` has no "but".
-pub const HONOURED: [&str; 72] = [
+/// Keys that follow the Compose specification, except as noted in `docs/compose-file.md`.
+pub const SUPPORTED: [&str; 72] = [
     "blkio_config",
     "build",
     "cap_add",
@@ -78,37 +78,37 @@ pub const HONOURED: [&str; 72] = [
     "working_dir",
 ];
 
-/// They are about other things than what runs.
-pub const IDLE: [&str; 3] = ["attach", "develop", "expose"];
+/// Keys that are ignored because they do not affect running containers.
+pub const IGNORED: [&str; 3] = ["attach", "develop", "expose"];
 
-/// What to do instead.
-pub const REFUSED: [(&str, &str); 17] = [
+/// Unsupported keys, each with a hint on what to use instead.
+pub const UNSUPPORTED: [(&str, &str); 17] = [
     (
         "annotations",
         "containers have no annotations: use `labels`",
     ),
     (
         "cgroup_parent",
-        "a container's control group has its own place: leave this out",
+        "containers use a fixed cgroup parent: remove this key",
     ),
-    ("cpu_count", "is for Windows: use `cpus`"),
-    ("cpu_percent", "is for Windows: use `cpus`"),
+    ("cpu_count", "it applies only to Windows: use `cpus`"),
+    ("cpu_percent", "it applies only to Windows: use `cpus`"),
     (
         "cpu_rt_period",
-        "there is no real-time scheduling for containers: leave this out",
+        "there is no real-time scheduling for containers: remove this key",
     ),
     (
         "cpu_rt_runtime",
-        "there is no real-time scheduling for containers: leave this out",
+        "there is no real-time scheduling for containers: remove this key",
     ),
-    ("credential_spec", "is for Windows: leave this out"),
+    ("credential_spec", "it applies only to Windows: remove this key"),
     (
         "external_links",
-        "names are known on shared networks: put both services on one external network",
+        "attach both services to the same external network, where DNS resolves their names",
     ),
     (
         "mac_address",
-        "tasks come and go, each with an address of its own: leave this out",
+        "each task gets its own MAC address: remove this key",
     ),
     (
         "models",
@@ -120,20 +120,20 @@ pub const REFUSED: [(&str, &str); 17] = [
     ),
     (
         "pre_stop",
-        "let the program do it when it gets `stop_signal`",
+        "handle `stop_signal` in the program instead",
     ),
     (
         "provider",
-        "only containers are run: give the service an `image`",
+        "services run only as containers: give the service an `image`",
     ),
     (
         "pull_refresh_after",
-        "the image is looked up at each deployment: leave this out",
+        "the image is resolved at each deployment: remove this key",
     ),
     ("storage_opt", "use a volume, or `tmpfs` with a size"),
     (
         "use_api_socket",
-        "mount it: /run/swarm/docker.sock:/var/run/docker.sock",
+        "mount the socket instead: /run/swarm/docker.sock:/var/run/docker.sock",
     ),
     (
         "volumes_from",
@@ -141,17 +141,17 @@ pub const REFUSED: [(&str, &str); 17] = [
     ),
 ];
 
-/// All that a service may have.
-pub fn of_service() -> Vec<&'static str> {
-    let refused = REFUSED.iter().map(|(key, _)| *key);
-    HONOURED.into_iter().chain(IDLE).chain(refused).collect()
+/// Returns all keys that a service may have.
+pub fn service_keys() -> Vec<&'static str> {
+    let refused = UNSUPPORTED.iter().map(|(key, _)| *key);
+    SUPPORTED.into_iter().chain(IGNORED).chain(refused).collect()
 }
 
-/// Tells what cannot be honoured, unless nothing is asked of it.
-pub fn refuse(fields: &Fields<'_>) {
-    for (key, instead) in REFUSED {
-        if let Some(field) = fields.get(key).filter(|field| !field.asks_nothing()) {
-            field.problem(format!("cannot be honoured: {instead}"));
+/// Reports each unsupported key, unless its value is empty or false.
+pub fn report_unsupported(fields: &Fields<'_>) {
+    for (key, instead) in UNSUPPORTED {
+        if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
+            field.problem(format!("is not supported: {instead}"));
         }
     }
 }

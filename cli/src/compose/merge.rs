@@ -1,12 +1,13 @@
-//! Several files, or a service and the one that it extends, as one. Pure.
+//! Merges several Compose files, or a service with the service that it extends. Pure.
 //!
-//! Maps are merged key by key, lists are joined, other values are replaced. Some keys have rules of their own.
+//! Maps are merged key by key, lists are concatenated, and other values are replaced. Some keys
+//! have special rules.
 
 use std::collections::BTreeSet;
 
 use super::yaml::{Map, Mark, Node, Value};
 
-/// What a value is, as far as merging goes.
+/// Selects the merge rule for a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     File,
@@ -20,13 +21,13 @@ pub enum Kind {
     Health,
     Logging,
     Other,
-    /// The later one counts alone.
+    /// The later value replaces the earlier one entirely.
     Whole,
     /// A list of "KEY=value", or a map.
     Pairs,
     /// A list of names, or a map of them.
     Names,
-    /// A list in which a member replaces an earlier one with the same identity.
+    /// A list in which an item replaces an earlier item with the same identity.
     Set(Identity),
 }
 
@@ -77,14 +78,14 @@ impl Kind {
     }
 }
 
-/// The later value over the earlier one; `None` if it is taken out.
+/// Merges `over` into `base`. Returns `None` if `!reset` removes the value.
 pub fn merged(base: Node, over: Node, kind: Kind) -> Option<Node> {
     match over.mark {
         Mark::Reset => return None,
-        Mark::Override => return settled(over),
+        Mark::Override => return apply_marks(over),
         Mark::None => {}
     }
-    // An empty command says that the image's is wanted again.
+    // A null command resets it to the image's default.
     if over.is_null() && kind != Kind::Whole {
         return Some(base);
     }
@@ -95,19 +96,19 @@ pub fn merged(base: Node, over: Node, kind: Kind) -> Option<Node> {
     };
     let is_whole = kind == Kind::Whole || (kind == Kind::Logging && other_driver());
     let value = match (base.value, over.value) {
-        (_, value) if is_whole => settled_value(value),
+        (_, value) if is_whole => apply_value_marks(value),
         (Value::Map(base), Value::Map(over)) => Value::Map(merged_maps(base, over, kind)),
         (Value::List(base), Value::List(over)) => Value::List(joined(base, over, kind)),
-        (_, value) => settled_value(value),
+        (_, value) => apply_value_marks(value),
     };
-    Some(Node::new(over.place, value))
+    Some(Node::new(over.location, value))
 }
 
 fn merged_maps(mut base: Map, over: Map, kind: Kind) -> Map {
     for (key, node) in over {
         let node = match base.remove(&key) {
             Some(old) => merged(old, node, kind.below(&key)),
-            None => settled(node),
+            None => apply_marks(node),
         };
         base.extend(node.map(|node| (key, node)));
     }
@@ -119,35 +120,35 @@ fn joined(mut base: Vec<Node>, over: Vec<Node>, kind: Kind) -> Vec<Node> {
         let new: BTreeSet<_> = over.iter().filter_map(|node| identity.of(node)).collect();
         base.retain(|node| identity.of(node).is_none_or(|old| !new.contains(&old)));
     }
-    base.extend(over.into_iter().filter_map(settled));
+    base.extend(over.into_iter().filter_map(apply_marks));
     base
 }
 
-/// What has no earlier value: only its marks go.
-pub fn settled(mut node: Node) -> Option<Node> {
+/// Applies the `!reset` and `!override` tags of a value that has nothing to merge with.
+pub fn apply_marks(mut node: Node) -> Option<Node> {
     if node.mark == Mark::Reset {
         return None;
     }
     node.mark = Mark::None;
-    node.value = settled_value(node.value);
+    node.value = apply_value_marks(node.value);
     Some(node)
 }
 
-fn settled_value(value: Value) -> Value {
+fn apply_value_marks(value: Value) -> Value {
     match value {
-        Value::List(items) => Value::List(items.into_iter().filter_map(settled).collect()),
+        Value::List(items) => Value::List(items.into_iter().filter_map(apply_marks).collect()),
         Value::Map(map) => {
             let entries = map.into_iter();
-            let entries = entries.filter_map(|(key, node)| Some((key, settled(node)?)));
+            let entries = entries.filter_map(|(key, node)| Some((key, apply_marks(node)?)));
             Value::Map(entries.collect())
         }
         value => value,
     }
 }
 
-/// The form in which both are merged, if the value has another one that means the same.
+/// Normalises a value that has several equivalent forms, so that both sides can be merged.
 fn converted(mut node: Node, kind: Kind) -> Node {
-    let place = node.place;
+    let location = node.location;
     node.value = match (kind, node.value) {
         (Kind::Pairs | Kind::Names, Value::List(items))
             if items.iter().all(|item| item.text().is_some()) =>
@@ -155,20 +156,20 @@ fn converted(mut node: Node, kind: Kind) -> Node {
             let entry = |item: Node| {
                 let text = item.text().unwrap_or_default();
                 match text.split_once('=').filter(|_| kind == Kind::Pairs) {
-                    Some((key, value)) => (key.to_owned(), Node::of_text(item.place, value)),
-                    None => (text.to_owned(), Node::new(item.place, Value::Null)),
+                    Some((key, value)) => (key.to_owned(), Node::of_text(item.location, value)),
+                    None => (text.to_owned(), Node::new(item.location, Value::Null)),
                 }
             };
             Value::Map(items.into_iter().map(entry).collect())
         }
-        (Kind::Set(_), value @ Value::Text { .. }) => Value::List(vec![Node::new(place, value)]),
+        (Kind::Set(_), value @ Value::Text { .. }) => Value::List(vec![Node::new(location, value)]),
         (Kind::Set(Identity::Host), Value::Map(map)) => Value::List(host_lines(&map)),
         (_, value) => value,
     };
     node
 }
 
-/// "name=address" for each address in a map.
+/// Returns a "name=address" item for each address in an `extra_hosts` map.
 fn host_lines(map: &Map) -> Vec<Node> {
     let mut lines = Vec::new();
     for (name, node) in map {
@@ -179,7 +180,7 @@ fn host_lines(map: &Map) -> Vec<Node> {
         };
         for address in addresses {
             let text = format!("{name}={}", address.text().unwrap_or_default());
-            lines.push(Node::of_text(address.place, &text));
+            lines.push(Node::of_text(address.location, &text));
         }
     }
     lines
@@ -201,7 +202,7 @@ impl Identity {
             Self::Target => {
                 let mut parts = text.split(':');
                 let first = parts.next().unwrap_or(text);
-                // "/run:size=64m" of tmpfs has options there.
+                // In a tmpfs entry such as "/run:size=64m", the second part holds options.
                 parts
                     .next()
                     .filter(|next| next.starts_with('/'))

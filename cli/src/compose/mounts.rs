@@ -1,4 +1,4 @@
-//! `volumes` and `tmpfs` of a service.
+//! Converts a service's `volumes` and `tmpfs` into mounts.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ const PROPAGATIONS: [&str; 6] = [
 
 type Volumes = BTreeMap<String, Volume>;
 
-/// All mounts of a service.
+/// Returns all mounts of a service.
 pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
     let mut all = Vec::new();
     for field in service.items("volumes") {
@@ -33,12 +33,12 @@ pub fn mounts(service: &Fields<'_>, volumes: &Volumes) -> Vec<Mount> {
 fn has_target(field: &Field<'_>, mount: &Mount) -> bool {
     let is_good = mount.target.starts_with('/') && !mount.target.trim_end_matches('/').is_empty();
     if !is_good {
-        field.wrong("must have an absolute path in the container, e.g. data:/var/lib/data");
+        field.invalid("must have an absolute path in the container, e.g. data:/var/lib/data");
     }
     is_good
 }
 
-/// "data:/var/lib/data:ro", "./conf:/etc/app", "/cache"
+/// Reads the short syntax: "data:/var/lib/data:ro", "./conf:/etc/app" or "/cache".
 fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
     let parts: Vec<&str> = field.text()?.split(':').collect();
     let (source, target, options) = match parts[..] {
@@ -46,7 +46,7 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
         _ => {
-            field.wrong("must be SOURCE:TARGET or SOURCE:TARGET:ro, e.g. data:/var/lib/data:ro");
+            field.invalid("must be SOURCE:TARGET or SOURCE:TARGET:ro, e.g. data:/var/lib/data:ro");
             return None;
         }
     };
@@ -59,19 +59,19 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         match option {
             "ro" => mount.read_only = true,
             "nocopy" => mount.no_copy = true,
-            // There are no labels of SELinux to give, and no file system in between.
+            // No effect: SELinux relabelling and Docker Desktop's consistency modes do not apply.
             "rw" | "z" | "Z" | "consistent" | "cached" | "delegated" => {}
             option if PROPAGATIONS.contains(&option) => {
                 option.clone_into(&mut mount.bind_propagation)
             }
-            _ => field.wrong("has an unknown option: there are ro, rw, nocopy and rslave"),
+            _ => field.invalid("has an unknown option: valid options include ro, rw, nocopy and rslave"),
         }
     }
     Some(mount)
 }
 
 fn bind(field: &Field<'_>, source: &str) -> Option<Mount> {
-    let path = field.all.path(field.node.place, source);
+    let path = field.context.path(field.node.location, source);
     let path = path.map_err(|message| field.problem(message)).ok()?;
     Some(Mount {
         r#type: MountType::Bind.into(),
@@ -80,7 +80,7 @@ fn bind(field: &Field<'_>, source: &str) -> Option<Mount> {
     })
 }
 
-/// A named volume; one without a name is made for each container.
+/// Builds a volume mount. An empty `source` gives each container an anonymous volume.
 fn volume(field: &Field<'_>, source: &str, volumes: &Volumes) -> Option<Mount> {
     let mut mount = Mount {
         r#type: MountType::Volume.into(),
@@ -91,7 +91,7 @@ fn volume(field: &Field<'_>, source: &str, volumes: &Volumes) -> Option<Mount> {
     }
     let Some(volume) = volumes.get(source) else {
         field.problem(format!(
-            "the volume {source:?} is not below `volumes:` of the file: add it there, or write ./{source} for a directory"
+            "the volume {source:?} is not declared in the top-level `volumes:`: add it there, or write ./{source} for a directory"
         ));
         return None;
     };
@@ -118,7 +118,7 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         field.problem("must have a type, e.g. type: volume");
         return None;
     };
-    let kind = kind.word(&[
+    let kind = kind.keyword(&[
         ("bind", MountType::Bind),
         ("volume", MountType::Volume),
         ("tmpfs", MountType::Tmpfs),
@@ -141,13 +141,13 @@ fn long(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
         },
     };
     mount.target = fields.text("target");
-    mount.read_only = fields.yes("read_only");
+    mount.read_only = fields.boolean("read_only");
     for (key, of) in [
         ("bind", MountType::Bind),
         ("volume", MountType::Volume),
         ("tmpfs", MountType::Tmpfs),
     ] {
-        let Some(options) = fields.get(key).filter(|field| !field.asks_nothing()) else {
+        let Some(options) = fields.get(key).filter(|field| !field.is_empty_or_false()) else {
             continue;
         };
         match kind == of {
@@ -162,21 +162,21 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     match kind {
         MountType::Bind => {
             let fields = field.map(&["create_host_path", "propagation", "recursive", "selinux"]);
-            mount.create_source = fields.yes("create_host_path");
+            mount.create_source = fields.boolean("create_host_path");
             if let Some(given) = fields.get("propagation") {
                 let words = PROPAGATIONS.map(|word| (word, word));
-                mount.bind_propagation = given.word(&words).unwrap_or_default().to_owned();
+                mount.bind_propagation = given.keyword(&words).unwrap_or_default().to_owned();
             }
             if let Some(given) = fields.get("recursive") {
                 let words =
                     ["enabled", "disabled", "writable", "readonly"].map(|word| (word, word));
-                mount.bind_recursive = given.word(&words).unwrap_or_default().to_owned();
+                mount.bind_recursive = given.keyword(&words).unwrap_or_default().to_owned();
             }
         }
         MountType::Volume => {
             let fields = field.map(&["labels", "nocopy", "subpath"]);
             mount.volume_labels.extend(fields.labels("labels"));
-            mount.no_copy = fields.yes("nocopy");
+            mount.no_copy = fields.boolean("nocopy");
             mount.sub_path = fields.text("subpath");
         }
         MountType::Tmpfs => {
@@ -189,7 +189,7 @@ fn options(field: &Field<'_>, kind: MountType, mount: &mut Mount) {
     }
 }
 
-/// "/run", "/run:size=64m,mode=1777"
+/// Reads a `tmpfs` entry: "/run" or "/run:size=64m,mode=1777".
 fn tmpfs(field: &Field<'_>) -> Option<Mount> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
@@ -202,17 +202,17 @@ fn tmpfs(field: &Field<'_>) -> Option<Mount> {
         match option.split_once('=').unwrap_or((option, "")) {
             ("size", size) => match crate::output::human::parse_size(size) {
                 Ok(size) => mount.tmpfs_size_bytes = size,
-                Err(_) => field.wrong("must have a size like size=64m"),
+                Err(_) => field.invalid("must have a size like size=64m"),
             },
             ("mode", mode) => match u32::from_str_radix(mode, 8) {
                 Ok(mode) if mode <= 0o7777 => mount.tmpfs_mode = mode,
-                _ => field.wrong("must have an octal mode like mode=1777"),
+                _ => field.invalid("must have an octal mode like mode=1777"),
             },
             ("ro", "") => mount.read_only = true,
-            // As every tmpfs of a container is.
+            // These are the defaults of every container tmpfs.
             ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
             _ => field
-                .wrong("has an unknown option: there are size, mode and ro, e.g. /run:size=64m"),
+                .invalid("has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m"),
         }
     }
     Some(mount)

@@ -1,4 +1,4 @@
-//! Networks, volumes, secrets and configs of a stack: what they are called, and what is made.
+//! Converts the top-level `networks`, `volumes`, `secrets` and `configs` into names and specs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,16 +10,16 @@ use swarm_proto::v1::{Annotations, FileSpec, IpamOptions, IpamPool, NetworkSpec,
 use super::context::{Context, Problem};
 use super::fields::{Field, Fields};
 
-/// Networks that every node has by itself.
-const OF_NODES: [&str; 3] = ["bridge", HOST, "none"];
-/// The one of them that services can be on.
+/// The predefined networks of every node.
+const PREDEFINED: [&str; 3] = ["bridge", HOST, "none"];
+/// The only predefined network that services can use.
 pub const HOST: &str = "host";
-/// A secret has fewer bytes than this.
+/// Exclusive upper limit on the size of a secret, in bytes.
 const SECRET_MAX: usize = 500 << 10;
-/// So does a config.
+/// Exclusive upper limit on the size of a config, in bytes.
 const CONFIG_MAX: usize = 1000 << 10;
 
-/// All by the names that the file gives them.
+/// The top-level objects, keyed by their names in the Compose file.
 pub struct Objects<'a> {
     pub networks: BTreeMap<String, Network>,
     pub volumes: BTreeMap<String, Volume>,
@@ -29,7 +29,7 @@ pub struct Objects<'a> {
 
 pub struct Network {
     pub name: String,
-    /// Err: others have made it; what to say if they have not.
+    /// `Err` for an external network, holding the error to report if it does not exist.
     pub spec: Result<NetworkSpec, Problem>,
 }
 
@@ -38,7 +38,7 @@ pub struct Volume {
     pub name: String,
     pub driver: String,
     pub options: BTreeMap<String, String>,
-    /// None: others have made it.
+    /// `None` for an external volume.
     pub labels: Option<BTreeMap<String, String>>,
 }
 
@@ -58,14 +58,14 @@ impl<'a> Objects<'a> {
         let file = |kind| {
             move |(short, field): (&str, Field<'a>)| (short.to_owned(), file(short, &field, kind))
         };
-        let all = model.field.all;
+        let context = model.field.context;
         let mut networks: BTreeMap<_, _> = section("networks")
             .map(|(short, field)| (short.to_owned(), network(short, &field)))
             .collect();
         networks.entry("default".to_owned()).or_insert_with(|| {
-            let name = format!("{}_default", all.stack);
+            let name = format!("{}_default", context.stack);
             Network {
-                spec: Ok(overlay(all, &name)),
+                spec: Ok(overlay(context, &name)),
                 name,
             }
         });
@@ -80,32 +80,32 @@ impl<'a> Objects<'a> {
     }
 }
 
-/// The labels of an object, with the one that names its stack.
+/// Adds the stack's namespace label to an object's labels.
 pub fn with_stack(
-    all: &Context<'_>,
+    context: &Context<'_>,
     mut labels: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    labels.insert(STACK_LABEL.to_owned(), all.stack.to_owned());
+    labels.insert(STACK_LABEL.to_owned(), context.stack.to_owned());
     labels
 }
 
-/// What an object is called in the cluster, and whether others have made it.
+/// Returns an object's name in the cluster, and whether the object is external.
 fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     let external = fields.get("external");
     let old_form = external.as_ref().filter(|field| field.is_map());
     let old_name = old_form.map(|field| field.map(&["name"]).text("name"));
     let is_external =
-        old_form.is_some() || external.is_some_and(|field| field.yes().unwrap_or_default());
+        old_form.is_some() || external.is_some_and(|field| field.boolean().unwrap_or_default());
     let name = Some(fields.text("name")).filter(|name| !name.is_empty());
     let name = name.or(old_name.filter(|name| !name.is_empty()));
     if is_external {
         for (key, field) in fields.given() {
             if !matches!(key, "external" | "name") {
-                field.problem("an external one is made by others: leave this out");
+                field.problem("cannot be combined with `external`: remove this key");
             }
         }
     }
-    let stack = fields.field.all.stack;
+    let stack = fields.field.context.stack;
     let name = name.unwrap_or_else(|| match is_external {
         true => short.to_owned(),
         false => format!("{stack}_{short}"),
@@ -113,7 +113,7 @@ fn naming(short: &str, fields: &Fields<'_>) -> (String, bool) {
     (name, is_external)
 }
 
-/// Whether a service or a network may be called so.
+/// Returns whether `name` is valid for a service or a network.
 pub fn is_name(name: &str) -> bool {
     is_plain(name, b"-_") && name.len() <= 63
 }
@@ -127,17 +127,17 @@ fn is_plain(name: &str, others: &[u8]) -> bool {
 
 fn check_name(field: &Field<'_>, name: &str, is_good: bool, rule: &str) {
     if !is_good {
-        field.problem(format!("the name must have {rule} (it would be {name:?})"));
+        field.problem(format!("the name must consist of {rule} (it would be {name:?})"));
     }
 }
 
-const NAME_RULE: &str = "letters, digits, - and _ only, at most 63";
+const NAME_RULE: &str = "letters, digits, - and _ only, at most 63 characters";
 
-fn overlay(all: &Context<'_>, name: &str) -> NetworkSpec {
+fn overlay(context: &Context<'_>, name: &str) -> NetworkSpec {
     NetworkSpec {
         annotations: Some(Annotations {
             name: name.to_owned(),
-            labels: with_stack(all, BTreeMap::new()),
+            labels: with_stack(context, BTreeMap::new()),
         }),
         driver: "overlay".to_owned(),
         ..NetworkSpec::default()
@@ -159,44 +159,44 @@ fn network(short: &str, field: &Field<'_>) -> Network {
     ]);
     let (name, is_external) = naming(short, &fields);
     if name == HOST && is_external {
-    } else if OF_NODES.contains(&name.as_str()) {
+    } else if PREDEFINED.contains(&name.as_str()) {
         field.problem(format!(
-            "services cannot be on the network {name} of a node: take an overlay, or the external network host"
+            "services cannot use the predefined network {name}: use an overlay network, or the external network host"
         ));
     } else {
         check_name(field, &name, is_name(&name), NAME_RULE);
     }
     if is_external {
         let message = format!(
-            "the network {name} is external, and not there: create it first, with `swarm network create {name}`"
+            "the external network {name} does not exist: create it first with `swarm network create {name}`"
         );
-        let missing = field.all.would_be(field.node.place, &field.key, message);
+        let missing = field.context.deferred_problem(field.node.location, &field.key, message);
         return Network {
             name,
             spec: Err(missing),
         };
     }
-    let mut spec = overlay(field.all, &name);
+    let mut spec = overlay(field.context, &name);
     if let Some(driver) = fields.get("driver") {
         match driver.text() {
             Some("overlay") | None => {}
             Some(macvlan @ "macvlan") => macvlan.clone_into(&mut spec.driver),
             Some("bridge" | "default") => {
-                driver.warn("a bridge does not reach other nodes: overlay is taken instead");
+                driver.warn("a bridge network does not span nodes: using overlay instead");
             }
-            Some(_) => driver.wrong("must be overlay, which reaches all nodes, or macvlan"),
+            Some(_) => driver.invalid("must be overlay or macvlan"),
         }
     }
-    spec.no_ipv4 = fields.get("enable_ipv4").and_then(|field| field.yes()) == Some(false);
-    spec.ipv6 = fields.yes("enable_ipv6");
-    let labels = with_stack(field.all, fields.labels("labels"));
+    spec.no_ipv4 = fields.get("enable_ipv4").and_then(|field| field.boolean()) == Some(false);
+    spec.ipv6 = fields.boolean("enable_ipv6");
+    let labels = with_stack(field.context, fields.labels("labels"));
     spec.annotations = Some(Annotations {
         name: name.clone(),
         labels,
     });
     spec.driver_opts = fields.labels("driver_opts");
-    spec.internal = fields.yes("internal");
-    spec.attachable = fields.yes("attachable");
+    spec.internal = fields.boolean("internal");
+    spec.attachable = fields.boolean("attachable");
     spec.ipam = fields.get("ipam").map(|field| ipam(&field));
     Network {
         name,
@@ -206,8 +206,8 @@ fn network(short: &str, field: &Field<'_>) -> Network {
 
 fn ipam(field: &Field<'_>) -> IpamOptions {
     let fields = field.map(&["config", "driver", "options"]);
-    if let Some(field) = fields.get("options").filter(|field| !field.asks_nothing()) {
-        field.problem("cannot be honoured: leave this out");
+    if let Some(field) = fields.get("options").filter(|field| !field.is_empty_or_false()) {
+        field.problem("is not supported: remove this key");
     }
     let pool = |field: Field<'_>| {
         let fields = field.map(&["aux_addresses", "gateway", "ip_range", "subnet"]);
@@ -219,7 +219,7 @@ fn ipam(field: &Field<'_>) -> IpamOptions {
         }
     };
     let driver = fields.get("driver");
-    let driver = driver.and_then(|driver| driver.word(&[("default", "")]));
+    let driver = driver.and_then(|driver| driver.keyword(&[("default", "")]));
     IpamOptions {
         driver: driver.unwrap_or_default().to_owned(),
         configs: fields.items("config").into_iter().map(pool).collect(),
@@ -229,7 +229,7 @@ fn ipam(field: &Field<'_>) -> IpamOptions {
 fn volume(short: &str, field: &Field<'_>) -> Volume {
     let fields = field.map(&["driver", "driver_opts", "external", "labels", "name"]);
     let (name, is_external) = naming(short, &fields);
-    // Each task fills its own name in.
+    // A name with a template is expanded per task, so it cannot be checked here.
     let plain = name.contains("{{") || is_container_name(&name);
     check_name(field, &name, plain, "letters, digits, -, _ and . only");
     if let Some(driver) = fields.get("driver")
@@ -237,7 +237,7 @@ fn volume(short: &str, field: &Field<'_>) -> Volume {
             .text()
             .is_some_and(|driver| !matches!(driver, "local" | "default"))
     {
-        driver.wrong("must be local, which also mounts NFS by `driver_opts`");
+        driver.invalid("must be local, which can also mount NFS through `driver_opts`");
     }
     let options = fields.labels("driver_opts");
     Volume {
@@ -248,7 +248,7 @@ fn volume(short: &str, field: &Field<'_>) -> Volume {
             "local".to_owned()
         },
         options,
-        labels: (!is_external).then(|| with_stack(field.all, fields.labels("labels"))),
+        labels: (!is_external).then(|| with_stack(field.context, fields.labels("labels"))),
     }
 }
 
@@ -273,10 +273,10 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
         field,
         &name,
         is_good,
-        "letters, digits, -, _ and . only, at most 64",
+        "letters, digits, -, _ and . only, at most 64 characters",
     );
     if let Some(driver) = fields.get("driver") {
-        driver.problem("cannot be honoured: use `file` or `environment`");
+        driver.problem("is not supported: use `file` or `environment`");
     }
     let sources = ["content", "environment", "file"];
     let mut sources = sources.iter().filter_map(|source| fields.get(source));
@@ -284,7 +284,7 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
         (None, _) if !is_external && !field.node.is_null() && !field.is_map() => {}
         (None, _) if !is_external => {
             field.problem(
-                "must say where it comes from, e.g. file: ./password.txt, or external: true",
+                "must have a source, e.g. file: ./password.txt, or external: true",
             );
         }
         (Some(_), Some(second)) => {
@@ -301,12 +301,12 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
 }
 
 impl File<'_> {
-    /// What is made of it; `None` if others have made it.
+    /// Builds the spec of the secret or config; `None` if it is external or cannot be read.
     pub fn spec(&self) -> Option<FileSpec> {
         if self.is_external {
             return None;
         }
-        let all = self.fields.field.all;
+        let context = self.fields.field.context;
         let (field, data) = self.data()?;
         let limit = match self.kind {
             ObjectKind::Secret => SECRET_MAX,
@@ -314,17 +314,17 @@ impl File<'_> {
         };
         if data.is_empty() || data.len() >= limit {
             field.problem(format!(
-                "must have 1 to {} bytes (it has {})",
+                "must be 1 to {} bytes long (it is {})",
                 limit - 1,
                 data.len()
             ));
         }
         let template = self.fields.get("template_driver");
-        let template = template.and_then(|driver| driver.word(&[("golang", "golang")]));
+        let template = template.and_then(|driver| driver.keyword(&[("golang", "golang")]));
         Some(FileSpec {
             annotations: Some(Annotations {
                 name: self.name.clone(),
-                labels: with_stack(all, self.fields.labels("labels")),
+                labels: with_stack(context, self.fields.labels("labels")),
             }),
             data: data.into(),
             template_driver: template.unwrap_or_default().to_owned(),
@@ -332,24 +332,24 @@ impl File<'_> {
     }
 
     fn data(&self) -> Option<(Field<'_>, Vec<u8>)> {
-        let all = self.fields.field.all;
+        let context = self.fields.field.context;
         if let Some(content) = self.fields.get("content") {
             let data = content.text()?.into();
             return Some((content, data));
         }
         if let Some(variable) = self.fields.get("environment") {
-            let value = all.variable(all.scope_of(variable.node.place), variable.text()?);
+            let value = context.variable(context.scope_of(variable.node.location), variable.text()?);
             if value.is_none() {
-                variable.wrong("must be a variable that is set");
+                variable.invalid("must name a variable that is set");
             }
             return Some((variable, value?.into()));
         }
         let file = self.fields.get("file")?;
-        let path = all.path(file.node.place, file.text()?);
-        let read = |path: &Path| match all.read(path) {
+        let path = context.path(file.node.location, file.text()?);
+        let read = |path: &Path| match context.read(path) {
             Ok(Some(data)) => Ok(data),
-            Ok(None) => Err(format!("the file {} is not there", all.shown_path(path))),
-            Err(message) => Err(format!("the file {} {message}", all.shown_path(path))),
+            Ok(None) => Err(format!("the file {} does not exist", context.shown_path(path))),
+            Err(message) => Err(format!("the file {} {message}", context.shown_path(path))),
         };
         match path.and_then(|path| read(&path)) {
             Ok(data) => Some((file, data)),

@@ -1,4 +1,4 @@
-//! `ports` and `networks` of a service.
+//! Converts a service's `ports` and `networks`.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use swarm_proto::v1::{NetworkAttachmentConfig, PortConfig};
 use super::fields::{Field, Fields};
 use super::objects::{HOST, Network};
 use super::yaml::Value;
-use crate::service::flags;
+use crate::flag_values;
 
-/// All published ports. Of two that are one and the same, the later counts.
+/// Returns the published ports. A duplicate replaces the earlier entry.
 pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
     let mut all: Vec<PortConfig> = Vec::new();
     let identity = |port: &PortConfig| {
         let numbers = (port.target_port, port.published_port, port.protocol);
         (numbers, port.address.clone())
     };
-    let mut places = BTreeMap::new();
+    let mut indices = BTreeMap::new();
     for field in service.items("ports") {
         let found = match field.is_map() {
             true => long(&field),
             false => short(&field),
         };
         for port in found.unwrap_or_default() {
-            match places.get(&identity(&port)) {
-                Some(place) => all[*place] = port,
+            match indices.get(&identity(&port)) {
+                Some(index) => all[*index] = port,
                 None => {
-                    places.insert(identity(&port), all.len());
+                    indices.insert(identity(&port), all.len());
                     all.push(port);
                 }
             }
@@ -35,24 +35,24 @@ pub fn ports(service: &Fields<'_>) -> Vec<PortConfig> {
     all
 }
 
-/// "8080:80", "127.0.0.1:5432:5432", "53:53/udp", "3000-3005"
+/// Reads the short syntax: "8080:80", "127.0.0.1:5432:5432", "53:53/udp" or "3000-3005".
 fn short(field: &Field<'_>) -> Option<Vec<PortConfig>> {
     let text = field.text()?.trim();
     if text.contains('=') {
-        field.wrong("must be PUBLISHED:TARGET, e.g. 8080:80");
+        field.invalid("must be PUBLISHED:TARGET, e.g. 8080:80");
         return None;
     }
     let ports = published(field, text)?;
-    // This address is all addresses.
-    Some(ports.into_iter().map(everywhere).collect())
+    // A wildcard address is the same as no address.
+    Some(ports.into_iter().map(clear_wildcard_address).collect())
 }
 
 fn published(field: &Field<'_>, text: &str) -> Option<Vec<PortConfig>> {
-    let ports = flags::publish(text);
+    let ports = flag_values::publish(text);
     ports.map_err(|message| field.problem(message)).ok()
 }
 
-fn everywhere(mut port: PortConfig) -> PortConfig {
+fn clear_wildcard_address(mut port: PortConfig) -> PortConfig {
     if ["0.0.0.0", "::"].contains(&port.address.as_str()) {
         port.address.clear();
     }
@@ -92,32 +92,32 @@ fn long(field: &Field<'_>) -> Option<Vec<PortConfig>> {
     Some(
         published(field, &text)?
             .into_iter()
-            .map(everywhere)
+            .map(clear_wildcard_address)
             .collect(),
     )
 }
 
-/// A text that can stand in a line of fields.
+/// Reads a string that can be embedded in a `key=value,…` list.
 fn plain<'a>(field: &Field<'a>) -> Option<&'a str> {
     let text = field.text()?.trim();
     if text.is_empty() || text.contains([',', '=']) {
-        field.wrong("must be one word or number, e.g. 80");
+        field.invalid("must be one word or number, e.g. 80");
         return None;
     }
     Some(text)
 }
 
-/// The networks of a service, by the names that the file gives them.
+/// Returns a service's network attachments, keyed by the network names in the Compose file.
 pub fn attachments(
     name: &str,
     service: &Fields<'_>,
     networks: &BTreeMap<String, Network>,
 ) -> BTreeMap<String, NetworkAttachmentConfig> {
     let mut all = by_networks(name, service, networks);
-    // Others look for the container by this name: its service has it, too.
+    // Other containers resolve `container_name` through DNS, so add it as an alias of the service.
     if let Some(field) = service
         .get("container_name")
-        .filter(|field| !field.asks_nothing())
+        .filter(|field| !field.is_empty_or_false())
     {
         let own = field.text().unwrap_or_default();
         for attachment in all
@@ -127,8 +127,8 @@ pub fn attachments(
             attachment.aliases.push(own.to_owned());
         }
         field.warn(format!(
-            "names the service on its networks; the containers are {}_{name}.1 and so on",
-            field.all.stack
+            "is used only as a network alias; the containers are named {}_{name}.1 and so on",
+            field.context.stack
         ));
     }
     all
@@ -141,16 +141,16 @@ fn by_networks(
 ) -> BTreeMap<String, NetworkAttachmentConfig> {
     let given = service
         .get("networks")
-        .filter(|field| !field.asks_nothing());
+        .filter(|field| !field.is_empty_or_false());
     let mode = service
         .get("network_mode")
-        .filter(|field| !field.asks_nothing());
+        .filter(|field| !field.is_empty_or_false());
     if let Some(mode) = mode {
         if mode.node.text() != Some(HOST) {
-            mode.wrong("must be host; for all else use `networks`");
+            mode.invalid("must be host; otherwise use `networks`");
         }
         if given.is_some() {
-            mode.problem("a service has either this or `networks`");
+            mode.problem("cannot be combined with `networks`");
         }
         return [(HOST.to_owned(), attached(HOST.to_owned(), name, Vec::new()))].into();
     }
@@ -172,12 +172,12 @@ fn by_networks(
     for (short, field) in named {
         let Some(network) = networks.get(short) else {
             field.problem(format!(
-                "the network {short:?} is not below `networks:` of the file: add it there"
+                "the network {short:?} is not declared in the top-level `networks:`: add it there"
             ));
             continue;
         };
         let mut attachment = attached(network.name.clone(), name, Vec::new());
-        // A member of a list has nothing but its name.
+        // The list form has only names, without options.
         if field.node.text() != Some(short) {
             let fields = options(&field);
             attachment = attached(network.name.clone(), name, fields.texts("aliases"));
@@ -206,14 +206,14 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
         "priority",
     ]);
     for key in ["interface_name", "link_local_ips", "mac_address"] {
-        if let Some(field) = fields.get(key).filter(|field| !field.asks_nothing()) {
-            field.problem("cannot be honoured: tasks come and go, use the name of the service");
+        if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
+            field.problem("is not supported: tasks are replaced over time, so address the service by name");
         }
     }
     fields
 }
 
-/// The service is known by its short name, and by others.
+/// Builds an attachment whose aliases are the service's short name and `others`.
 fn attached(target: String, name: &str, others: Vec<String>) -> NetworkAttachmentConfig {
     let mut aliases = vec![name.to_owned()];
     for other in others {

@@ -1,28 +1,29 @@
-//! Reads the files of a stack into one map: variables filled in, `extends` and `include` followed, all merged.
+//! Reads a stack's files into one YAML map: interpolates variables, resolves `extends` and
+//! `include`, and merges the results.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use super::context::{Context, Place, TEXT_UNIT, clean};
+use super::context::{Context, Location, TEXT_UNIT, clean};
 use super::dotenv;
 use super::fields::Field;
-use super::interpolate::Filling;
+use super::interpolate::Interpolator;
 use super::merge::{self, Kind};
 use super::yaml::{self, Map, Node, Value};
 
-/// Services that extend services, files that include files.
+/// Maximum nesting depth of `extends` and of `include`.
 const DEPTH_MAX: usize = 30;
-/// Sections whose members come along when a file is included.
+/// The top-level sections that are imported from an included file.
 const SECTIONS: [&str; 6] = [
     "services", "networks", "volumes", "secrets", "configs", "models",
 ];
 
-/// The files given on the command line, and all that they name. `None` if they cannot be read.
-pub fn model(all: &Context<'_>) -> Option<Node> {
-    let here = all.input.current_dir;
-    let files: Vec<PathBuf> = (all.input.files.iter())
+/// Loads the `-c` files and all files that they refer to. Returns `None` if one is unreadable.
+pub fn model(context: &Context<'_>) -> Option<Node> {
+    let here = context.input.current_dir;
+    let files: Vec<PathBuf> = (context.input.files.iter())
         .map(|file| match file.to_str() {
             Some("-") => file.clone(),
             _ => clean(&here.join(file)),
@@ -33,47 +34,47 @@ pub fn model(all: &Context<'_>) -> Option<Node> {
         .filter(|dir| dir.is_absolute())
         .unwrap_or(here)
         .to_owned();
-    let given: Vec<PathBuf> = (all.input.env_files.iter())
+    let given: Vec<PathBuf> = (context.input.env_files.iter())
         .map(|file| clean(&here.join(file)))
         .collect();
     let scope = match given.as_slice() {
-        [] => variables(all, None, &[dir.join(".env")], false),
-        given => variables(all, None, given, true),
+        [] => variables(context, None, &[dir.join(".env")], false),
+        given => variables(context, None, given, true),
     };
     let reader = Reader {
-        all,
+        context,
         extended: RefCell::default(),
         including: RefCell::default(),
         is_whole: Cell::new(true),
         unset: RefCell::default(),
     };
     let model = reader.project(&files, &dir, scope);
-    // Without a file, much of what the others say would seem wrong.
+    // With a file missing, validating the others would produce misleading errors.
     model.filter(|_| reader.is_whole.get())
 }
 
-/// Reads files of variables as a scope of their own.
+/// Reads environment files into a new variable scope, and returns its index.
 fn variables(
-    all: &Context<'_>,
+    context: &Context<'_>,
     parent: Option<usize>,
     files: &[PathBuf],
     is_needed: bool,
 ) -> usize {
     let mut variables = BTreeMap::new();
     for path in files {
-        let source = || all.source(path, path, 0);
+        let source = || context.source(path, path, 0);
         let problem = |line: usize, message: String| {
             let line = u32::try_from(line).unwrap_or(u32::MAX);
-            let place = Place {
+            let location = Location {
                 source: source(),
                 line,
             };
-            all.problem(place, "", message);
+            context.problem(location, "", message);
         };
-        let text = match all.read_text(path) {
+        let text = match context.read_text(path) {
             Ok(Some(text)) => text,
             Ok(None) if is_needed => {
-                problem(0, "this file is not there".to_owned());
+                problem(0, "this file does not exist".to_owned());
                 continue;
             }
             Ok(None) => continue,
@@ -83,8 +84,8 @@ fn variables(
             }
         };
         let outer = |name: &str| {
-            let inherited = parent.and_then(|parent| all.variable(parent, name));
-            let shell = || (all.input.env)(name);
+            let inherited = parent.and_then(|parent| context.variable(parent, name));
+            let shell = || (context.input.env)(name);
             inherited
                 .or_else(shell)
                 .or_else(|| variables.get(name).cloned())
@@ -95,23 +96,23 @@ fn variables(
             Err((line, message)) => problem(line, message),
         }
     }
-    all.scope(parent, variables)
+    context.scope(parent, variables)
 }
 
 struct Reader<'a> {
-    all: &'a Context<'a>,
-    /// Services of files that `extends` has named.
+    context: &'a Context<'a>,
+    /// A cache of the services in files named by `extends`.
     extended: RefCell<BTreeMap<PathBuf, Rc<Map>>>,
-    /// Files that are being read, from the outside in.
+    /// The stack of files being included, outermost first.
     including: RefCell<Vec<PathBuf>>,
-    /// All files could be read.
+    /// False once a file could not be read.
     is_whole: Cell<bool>,
-    /// Variables without a value that have been told.
+    /// Unset variables that were already warned about.
     unset: RefCell<BTreeSet<String>>,
 }
 
 impl Reader<'_> {
-    /// Files that are merged, and what they include.
+    /// Merges `files` and imports the projects that they include.
     fn project(&self, files: &[PathBuf], dir: &Path, scope: usize) -> Option<Node> {
         let mut model: Option<Node> = None;
         for path in files {
@@ -119,7 +120,7 @@ impl Reader<'_> {
                 let document = self.with_extended(document, model.as_ref());
                 model = match model {
                     Some(base) => merge::merged(base, document, Kind::File),
-                    None => merge::settled(document),
+                    None => merge::apply_marks(document),
                 };
             }
         }
@@ -129,7 +130,7 @@ impl Reader<'_> {
         {
             let depth = self.including.borrow().len();
             self.including.borrow_mut().extend_from_slice(files);
-            for entry in Field::new(self.all, &include, "include").items() {
+            for entry in Field::new(self.context, &include, "include").items() {
                 self.include(map, &entry, scope);
             }
             self.including.borrow_mut().truncate(depth);
@@ -137,75 +138,75 @@ impl Reader<'_> {
         Some(model)
     }
 
-    /// The documents of a file with their variables filled in. `None` if it is no Compose file at all.
+    /// Reads and interpolates the YAML documents of a file. Returns `None` if the file is invalid.
     fn documents(&self, path: &Path, dir: &Path, scope: usize) -> Option<Vec<Node>> {
-        let source = self.all.source(path, dir, scope);
-        let wrong = |line: u32, message: String| {
-            self.all.problem(Place { source, line }, "", message);
+        let source = self.context.source(path, dir, scope);
+        let invalid = |line: u32, message: String| {
+            self.context.problem(Location { source, line }, "", message);
             self.is_whole.set(false);
             None
         };
-        let text = match self.all.read_text(path) {
+        let text = match self.context.read_text(path) {
             Ok(Some(text)) => text,
-            Ok(None) => return wrong(0, "this file is not there".to_owned()),
-            Err(message) => return wrong(0, format!("this file {message}")),
+            Ok(None) => return invalid(0, "this file does not exist".to_owned()),
+            Err(message) => return invalid(0, format!("this file {message}")),
         };
-        let mut documents = match yaml::documents(self.all, &text, source) {
+        let mut documents = match yaml::documents(self.context, &text, source) {
             Ok(documents) => documents,
-            Err((line, message)) => return wrong(line, message),
+            Err((line, message)) => return invalid(line, message),
         };
         documents.retain(|document| !document.is_null());
         for document in &mut documents {
             if document.map().is_none() {
-                return wrong(
-                    document.place.line,
-                    "a Compose file begins with keys, e.g. services:".to_owned(),
+                return invalid(
+                    document.location.line,
+                    "a Compose file must be a map of keys, e.g. services:".to_owned(),
                 );
             }
-            self.fill(document, scope, &mut Vec::new());
+            self.interpolate(document, scope, &mut Vec::new());
         }
         match documents.is_empty() {
-            true => wrong(0, "this file is empty".to_owned()),
+            true => invalid(0, "this file is empty".to_owned()),
             false => Some(documents),
         }
     }
 
-    /// Fills in the variables of a value and of all below it.
-    fn fill(&self, node: &mut Node, scope: usize, path: &mut Vec<String>) {
+    /// Interpolates a value and its descendants.
+    fn interpolate(&self, node: &mut Node, scope: usize, path: &mut Vec<String>) {
         match &mut node.value {
             Value::Text { text, .. } if text.contains('$') => {
-                let variable = |name: &str| self.all.variable(scope, name);
-                let mut filling = Filling {
+                let variable = |name: &str| self.context.variable(scope, name);
+                let mut interpolator = Interpolator {
                     variable: &variable,
                     unset: BTreeSet::new(),
                 };
-                let filled = filling.fill(text);
-                for name in filling.unset {
-                    let message = format!("the variable {name} is not set: it is left empty");
+                let filled = interpolator.interpolate(text);
+                for name in interpolator.unset {
+                    let message = format!("the variable {name} is not set: using an empty string");
                     if self.unset.borrow_mut().insert(name) {
-                        self.all.warn(node.place, &path.join("."), message);
+                        self.context.warn(node.location, &path.join("."), message);
                     }
                 }
                 let filled =
-                    filled.and_then(|filled| match self.all.take(filled.len() / TEXT_UNIT) {
+                    filled.and_then(|filled| match self.context.take(filled.len() / TEXT_UNIT) {
                         true => Ok(filled),
-                        false => Err("there is too much text with all variables".to_owned()),
+                        false => Err("the files are too large after interpolation".to_owned()),
                     });
                 match filled {
                     Ok(filled) => *text = filled,
                     Err(message) => {
-                        self.all.problem(node.place, &path.join("."), message);
-                        node.value = Value::Broken;
+                        self.context.problem(node.location, &path.join("."), message);
+                        node.value = Value::Invalid;
                     }
                 }
             }
             Value::List(items) => items
                 .iter_mut()
-                .for_each(|item| self.fill(item, scope, path)),
+                .for_each(|item| self.interpolate(item, scope, path)),
             Value::Map(map) => {
                 for (key, node) in map {
                     path.push(key.clone());
-                    self.fill(node, scope, path);
+                    self.interpolate(node, scope, path);
                     path.pop();
                 }
             }
@@ -213,14 +214,14 @@ impl Reader<'_> {
         }
     }
 
-    /// The document with what its services extend. `base` is what earlier files say.
+    /// Resolves `extends` in all services of a document. `base` is the merge of the earlier files.
     fn with_extended(&self, mut document: Node, base: Option<&Node>) -> Node {
         let services = |node| Node::map(node)?.get("services")?.map();
         let Some(own) = services(&document) else {
             return document;
         };
         let extends = |node: &Node| node.map().is_some_and(|map| map.contains_key("extends"));
-        // What the file itself has wins over what earlier files have.
+        // Services of this file take precedence over those of earlier files.
         let near: Vec<&Map> = [Some(own), base.and_then(services)]
             .into_iter()
             .flatten()
@@ -242,7 +243,8 @@ impl Reader<'_> {
         document
     }
 
-    /// A service over the one that it extends. `chain` has the ones that have led here.
+    /// Merges a service over its base service. `chain` lists the services visited, to detect
+    /// cycles.
     fn extended(
         &self,
         name: &str,
@@ -250,11 +252,11 @@ impl Reader<'_> {
         near: &[&Map],
         chain: &mut Vec<(u32, String)>,
     ) -> Node {
-        let broken = || Node::new(node.place, Value::Broken);
+        let broken = || Node::new(node.location, Value::Invalid);
         let key = format!("services.{name}.extends");
-        if !self.all.take(node.weight()) {
-            let message = "there are too many values with all that is extended";
-            self.all.problem(node.place, &key, message);
+        if !self.context.take(node.weight()) {
+            let message = "the files are too large after resolving `extends`";
+            self.context.problem(node.location, &key, message);
             return broken();
         }
         let mut own = node.clone();
@@ -264,13 +266,13 @@ impl Reader<'_> {
         let Some(extends) = map.remove("extends") else {
             return own;
         };
-        let field = Field::new(self.all, &extends, key);
-        let this = (node.place.source, name.to_owned());
+        let field = Field::new(self.context, &extends, key);
+        let this = (node.location.source, name.to_owned());
         if chain.contains(&this) || chain.len() >= DEPTH_MAX {
-            field.problem("the service extends itself in the end");
+            field.problem("the service extends itself, directly or indirectly");
             return broken();
         }
-        let Some((name, file)) = extends_what(&field) else {
+        let Some((name, file)) = extends_target(&field) else {
             return broken();
         };
         let far = match file.map(|file| self.services_of(&file)) {
@@ -288,20 +290,20 @@ impl Reader<'_> {
         let base = self.extended(&name, base, near, chain);
         chain.pop();
         match base.value {
-            Value::Broken => broken(),
+            Value::Invalid => broken(),
             _ => merge::merged(base, own, Kind::Service).unwrap_or_else(broken),
         }
     }
 
-    /// The services of another file, which is read once.
+    /// Returns the services of another file, reading it only once.
     fn services_of(&self, file: &Field<'_>) -> Option<Rc<Map>> {
-        let place = file.node.place;
+        let location = file.node.location;
         let path = local(file)?;
         if let Some(known) = self.extended.borrow().get(&path) {
             return Some(known.clone());
         }
         let dir = path.parent().unwrap_or(&path);
-        let documents = self.documents(&path, dir, self.all.scope_of(place))?;
+        let documents = self.documents(&path, dir, self.context.scope_of(location))?;
         let mut services = Map::new();
         for document in documents {
             if let Value::Map(mut map) = document.value
@@ -315,7 +317,7 @@ impl Reader<'_> {
         Some(services)
     }
 
-    /// Adds what an included project has.
+    /// Imports the objects of an included project.
     fn include(&self, into: &mut Map, entry: &Field<'_>, scope: usize) {
         let long = entry
             .is_map()
@@ -330,13 +332,13 @@ impl Reader<'_> {
         let files: Vec<PathBuf> = paths.iter().filter_map(local).collect();
         let Some(first) = files.first().filter(|_| files.len() == paths.len()) else {
             if paths.is_empty() {
-                entry.wrong("must name a file, e.g. path: other/compose.yaml");
+                entry.invalid("must name a file, e.g. path: other/compose.yaml");
             }
             return;
         };
         let including = self.including.borrow().clone();
         if files.iter().any(|file| including.contains(file)) || including.len() >= DEPTH_MAX {
-            entry.wrong("the file includes itself in the end");
+            entry.invalid("the file includes itself, directly or indirectly");
             return;
         }
         let dir = match get("project_directory") {
@@ -347,9 +349,9 @@ impl Reader<'_> {
         let scope = match get("env_file") {
             Some(given) => {
                 let given: Vec<_> = given.one_or_more().iter().filter_map(local).collect();
-                variables(self.all, Some(scope), &given, true)
+                variables(self.context, Some(scope), &given, true)
             }
-            None => variables(self.all, Some(scope), &[dir.join(".env")], false),
+            None => variables(self.context, Some(scope), &[dir.join(".env")], false),
         };
         if let Some(Value::Map(found)) = self.project(&files, &dir, scope).map(|node| node.value) {
             self.import(into, found);
@@ -361,7 +363,7 @@ impl Reader<'_> {
             let Some(Value::Map(members)) = found.remove(section).map(|node| node.value) else {
                 continue;
             };
-            let empty = || Node::new(Place::default(), Value::Map(Map::new()));
+            let empty = || Node::new(Location::default(), Value::Map(Map::new()));
             let node = into.entry(section.to_owned()).or_insert_with(empty);
             if node.is_null() {
                 *node = empty();
@@ -370,13 +372,13 @@ impl Reader<'_> {
                 continue;
             };
             for (name, member) in members {
-                let old = known.get(&name).map(|old| self.all.shown(old.place));
-                // A file may be included on several ways.
-                match old.filter(|old| *old != self.all.shown(member.place)) {
+                let old = known.get(&name).map(|old| self.context.shown(old.location));
+                // The same file may be included through several paths; that is no conflict.
+                match old.filter(|old| *old != self.context.shown(member.location)) {
                     Some(old) => {
                         let key = format!("{section}.{name}");
-                        let message = format!("this name is also in {old}: rename one of them");
-                        self.all.problem(member.place, &key, message);
+                        let message = format!("this name is already defined at {old}: rename one of them");
+                        self.context.problem(member.location, &key, message);
                     }
                     None => drop(known.insert(name, member)),
                 }
@@ -385,8 +387,8 @@ impl Reader<'_> {
     }
 }
 
-/// The service that is extended, and its file if that is another one.
-fn extends_what<'a>(field: &Field<'a>) -> Option<(String, Option<Field<'a>>)> {
+/// Reads `extends`: the name of the base service, and its file if one is given.
+fn extends_target<'a>(field: &Field<'a>) -> Option<(String, Option<Field<'a>>)> {
     if !field.is_map() {
         return Some((field.text()?.to_owned(), None));
     }
@@ -400,13 +402,13 @@ fn extends_what<'a>(field: &Field<'a>) -> Option<(String, Option<Field<'a>>)> {
     }
 }
 
-/// The path of a file on this machine.
+/// Resolves a local file path. Rejects URLs and Git or OCI references.
 fn local(field: &Field<'_>) -> Option<PathBuf> {
     let text = field.text()?;
     if text.contains("://") || text.starts_with("git@") || text.starts_with("oci:") {
-        field.wrong("must be a file on this machine: fetch it first");
+        field.invalid("must be a local file: download it first");
         return None;
     }
-    let path = field.all.path(field.node.place, text);
+    let path = field.context.path(field.node.location, text);
     path.map_err(|message| field.problem(message)).ok()
 }

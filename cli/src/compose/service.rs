@@ -1,4 +1,4 @@
-//! One service of the file as a service's spec.
+//! Converts one Compose service into a `ServiceSpec`.
 
 use std::collections::BTreeMap;
 
@@ -8,33 +8,34 @@ use swarm_proto::v1::{
     HostOptions, ObjectKind, ServiceSpec, TaskSpec,
 };
 
-use super::depends::{self, Made};
+use super::depends::{self, PendingService};
 use super::deploy::Deploy;
 use super::fields::{Field, Fields};
 use super::objects::{File, HOST, Objects, is_name, with_stack};
 use super::{dotenv, host, keys, mounts, ports};
-use crate::service::{flags, spec};
+use crate::flag_values;
+use crate::service::spec;
 
-/// Names the image as the file does, whatever the registry says of it.
+/// The label that records the image reference as written in the file, without a resolved digest.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
 
-/// The spec of a service, and the networks that it is on, by the names that the file gives them.
+/// Converts a service. Also returns its networks, by their names in the Compose file.
 pub fn service<'a>(
     name: &str,
     fields: &Fields<'a>,
     objects: &Objects<'_>,
-) -> (Made<'a>, Vec<String>) {
+) -> (PendingService<'a>, Vec<String>) {
     let field = &fields.field;
-    keys::refuse(fields);
-    let full_name = format!("{}_{name}", field.all.stack);
+    keys::report_unsupported(fields);
+    let full_name = format!("{}_{name}", field.context.stack);
     if !is_name(&full_name) {
         field.problem(format!(
-            "the name must have letters, digits, - and _ only, at most 63 (it would be {full_name:?})"
+            "the name must consist of letters, digits, - and _ only, at most 63 characters (it would be {full_name:?})"
         ));
     }
     let deploy = Deploy::of(fields);
     let image = image(fields);
-    let mut labels = with_stack(field.all, deploy.deploy.labels("labels"));
+    let mut labels = with_stack(field.context, deploy.deploy.labels("labels"));
     labels.insert(IMAGE_LABEL.to_owned(), image.clone());
     let (short, mut networks): (Vec<_>, Vec<_>) =
         (ports::attachments(name, fields, &objects.networks).into_iter()).unzip();
@@ -74,21 +75,21 @@ pub fn service<'a>(
         schedule: deploy.schedule(),
         ..ServiceSpec::default()
     };
-    let made = Made {
+    let pending = PendingService {
         spec,
         field: field.clone(),
-        waits: depends::waits(fields),
-        is_modeless: deploy.deploy.get("mode").is_none(),
+        dependencies: depends::dependencies(fields),
+        has_default_mode: deploy.deploy.get("mode").is_none(),
     };
-    (made, short)
+    (pending, short)
 }
 
 fn image(fields: &Fields<'_>) -> String {
-    let build = fields.get("build").filter(|build| !build.asks_nothing());
+    let build = fields.get("build").filter(|build| !build.is_empty_or_false());
     let Some(image) = fields.get("image") else {
         match build {
             Some(build) => build
-                .problem("is not done here: build the image, push it, and name it with `image`"),
+                .problem("is not supported: build and push the image, then set `image`"),
             None => fields
                 .field
                 .problem("must have an image, e.g. image: nginx:1"),
@@ -97,15 +98,15 @@ fn image(fields: &Fields<'_>) -> String {
     };
     let text = image.text().unwrap_or_default().to_owned();
     if image.node.text().is_some() && ImageRef::parse(&text).is_err() {
-        image.wrong("must be the name of an image, e.g. nginx:1");
+        image.invalid("must be an image reference, e.g. nginx:1");
     }
     if let Some(build) = build {
-        build.warn(format!("is not done here: {text} must be in its registry"));
+        build.warn(format!("is ignored: {text} must already be in its registry"));
     }
     let policy = fields.get("pull_policy");
-    // An image is looked up at each deployment, and pulled by nodes that do not have it.
+    // Only validated: images are resolved at each deployment and pulled by nodes that lack them.
     policy
-        .and_then(|policy| policy.word(&[("always", ()), ("missing", ()), ("if_not_present", ())]));
+        .and_then(|policy| policy.keyword(&[("always", ()), ("missing", ()), ("if_not_present", ())]));
     text
 }
 
@@ -115,9 +116,9 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         ("runtime", "runc"),
         ("userns_mode", "host"),
     ] {
-        fields.get(key).and_then(|field| field.word(&[(value, ())]));
+        fields.get(key).and_then(|field| field.keyword(&[(value, ())]));
     }
-    let all = fields.field.all;
+    let context = fields.field.context;
     let (command, args) = program(fields);
     let (add, drop) = spec::capabilities(&fields.texts("cap_add"), &fields.texts("cap_drop"));
     let mut labels = BTreeMap::new();
@@ -130,7 +131,7 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         .and_then(|field| field.duration());
     ContainerSpec {
         image,
-        labels: with_stack(all, labels),
+        labels: with_stack(context, labels),
         command,
         args,
         hostname: fields.text("hostname"),
@@ -138,13 +139,13 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         dir: fields.text("working_dir"),
         user: fields.text("user"),
         groups: fields.texts("group_add"),
-        tty: fields.yes("tty"),
-        read_only: fields.yes("read_only"),
+        tty: fields.boolean("tty"),
+        read_only: fields.boolean("read_only"),
         mounts: mounts::mounts(fields, &objects.volumes),
         stop_signal: fields.text("stop_signal"),
         stop_grace_period: grace,
         healthcheck: fields.get("healthcheck").and_then(|field| health(&field)),
-        init: fields.yes("init"),
+        init: fields.boolean("init"),
         capability_add: add,
         capability_drop: drop,
         hosts: hosts(fields),
@@ -157,11 +158,11 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
     }
 }
 
-/// Entrypoint and arguments.
+/// Returns the entrypoint and the arguments.
 fn program(fields: &Fields<'_>) -> (Vec<String>, Vec<String>) {
     let words = |key: &str| Some(words(&fields.get(key)?));
     match (words("entrypoint"), words("command")) {
-        // Without the image's entrypoint, the command is all that there is.
+        // An empty entrypoint clears the image's, so the command becomes the whole command line.
         (Some(entrypoint), Some(command)) if entrypoint.is_empty() => (command, Vec::new()),
         (entrypoint, command) => {
             let empty = [("entrypoint", &entrypoint), ("command", &command)];
@@ -171,7 +172,7 @@ fn program(fields: &Fields<'_>) -> (Vec<String>, Vec<String>) {
                     .get(key)
                     .filter(|_| is_empty && entrypoint.as_ref().is_none_or(Vec::is_empty))
                 {
-                    field.problem("cannot be empty: write the whole program in `entrypoint`, e.g. [sh, -c, ./run]");
+                    field.problem("cannot be empty: put the whole command in `entrypoint`, e.g. [sh, -c, ./run]");
                 }
             }
             (entrypoint.unwrap_or_default(), command.unwrap_or_default())
@@ -179,19 +180,19 @@ fn program(fields: &Fields<'_>) -> (Vec<String>, Vec<String>) {
     }
 }
 
-/// A command line, split as a shell does, or a list of words.
+/// Reads a command, given either as a list or as a string that is split by shell rules.
 fn words(field: &Field<'_>) -> Vec<String> {
     let Some(line) = field.node.text() else {
         return field.texts();
     };
-    let words = flags::words(&line.replace("\\\n", ""));
+    let words = flag_values::words(&line.replace("\\\n", ""));
     words.unwrap_or_else(|_| {
-        field.wrong("must have an end for each quote");
+        field.invalid("has an unclosed quote");
         vec![String::new()]
     })
 }
 
-/// What files of variables say, later ones last.
+/// Reads the variables of all files under `key` (`env_file` or `label_file`), in file order.
 fn files_of_variables(fields: &Fields<'_>, key: &str) -> dotenv::Variables {
     let files = fields.get(key).map(|field| match field.is_map() {
         true => vec![field],
@@ -203,10 +204,10 @@ fn files_of_variables(fields: &Fields<'_>, key: &str) -> dotenv::Variables {
             false => (Some(field.clone()), true, false),
             true => {
                 let long = field.map(&["format", "path", "required"]);
-                let required = long.get("required").and_then(|field| field.yes());
+                let required = long.get("required").and_then(|field| field.boolean());
                 let format = long
                     .get("format")
-                    .and_then(|field| field.word(&[("raw", true)]));
+                    .and_then(|field| field.keyword(&[("raw", true)]));
                 (
                     long.get("path"),
                     required.unwrap_or(true),
@@ -216,24 +217,24 @@ fn files_of_variables(fields: &Fields<'_>, key: &str) -> dotenv::Variables {
         };
         match path {
             Some(path) => all.extend(file_of_variables(&path, is_required, is_raw)),
-            None => field.wrong("must name a file, e.g. path: ./app.env"),
+            None => field.invalid("must name a file, e.g. path: ./app.env"),
         }
     }
     all
 }
 
 fn file_of_variables(field: &Field<'_>, is_required: bool, is_raw: bool) -> dotenv::Variables {
-    let all = field.all;
-    let scope = all.scope_of(field.node.place);
-    let outer = |name: &str| all.variable(scope, name);
+    let context = field.context;
+    let scope = context.scope_of(field.node.location);
+    let outer = |name: &str| context.variable(scope, name);
     let read = || {
-        let path = all.path(field.node.place, field.text().unwrap_or_default())?;
-        let shown = all.shown_path(&path);
-        match all.read_text(&path) {
+        let path = context.path(field.node.location, field.text().unwrap_or_default())?;
+        let shown = context.shown_path(&path);
+        match context.read_text(&path) {
             Ok(Some(text)) if is_raw => Ok(dotenv::raw(&text)),
             Ok(Some(text)) => dotenv::read(&text, &outer)
                 .map_err(|(line, message)| format!("{shown}:{line}: {message}")),
-            Ok(None) if is_required => Err(format!("the file {shown} is not there")),
+            Ok(None) if is_required => Err(format!("the file {shown} does not exist")),
             Ok(None) => Ok(Vec::new()),
             Err(message) => Err(format!("the file {shown} {message}")),
         }
@@ -254,14 +255,14 @@ fn environment(fields: &Fields<'_>) -> Vec<String> {
         files_of_variables(fields, "env_file").into_iter().collect();
     let given = fields.get("environment").map(|field| field.pairs());
     for pair in given.unwrap_or_default() {
-        let context = pair.field.all;
-        let scope = context.scope_of(pair.field.node.place);
+        let context = pair.field.context;
+        let scope = context.scope_of(pair.field.node.location);
         let value = pair.value.or_else(|| context.variable(scope, &pair.name));
         all.insert(pair.name, value);
     }
     let line = |(name, value)| match value {
         Some(value) => format!("{name}={value}"),
-        // Takes the variable out of the image's.
+        // A name without a value unsets the image's variable.
         None => name,
     };
     all.into_iter().map(line).collect()
@@ -277,7 +278,7 @@ fn health(field: &Field<'_>) -> Option<HealthConfig> {
         "test",
         "timeout",
     ]);
-    if fields.yes("disable") {
+    if fields.boolean("disable") {
         return Some(HealthConfig {
             test: vec!["NONE".to_owned()],
             ..HealthConfig::default()
@@ -303,7 +304,7 @@ fn health(field: &Field<'_>) -> Option<HealthConfig> {
         let span = fields.get(key).and_then(|field| field.duration());
         span.filter(|span| span.seconds != 0 || span.nanos != 0)
     };
-    let retries = fields.get("retries").and_then(|field| field.whole());
+    let retries = fields.get("retries").and_then(|field| field.integer());
     Some(HealthConfig {
         test: test.unwrap_or_default(),
         interval: span("interval"),
@@ -314,7 +315,7 @@ fn health(field: &Field<'_>) -> Option<HealthConfig> {
     })
 }
 
-/// "name:address" lines.
+/// Converts `extra_hosts` into "name:address" entries.
 fn hosts(fields: &Fields<'_>) -> Vec<String> {
     let Some(given) = fields.get("extra_hosts") else {
         return Vec::new();
@@ -335,7 +336,7 @@ fn hosts(fields: &Fields<'_>) -> Vec<String> {
     all
 }
 
-/// `secrets` or `configs` of a service.
+/// Converts a service's `secrets` or `configs`.
 fn references(
     fields: &Fields<'_>,
     key: &str,
@@ -351,12 +352,12 @@ fn references(
         };
         let Some(file) = files.get(&short) else {
             field.problem(format!(
-                "{short:?} is not below `{key}:` of the file: add it there"
+                "{short:?} is not declared in the top-level `{key}:`: add it there"
             ));
             return None;
         };
         let number = |key: &str| {
-            let number = long.as_ref().and_then(|long| long.get(key)?.whole());
+            let number = long.as_ref().and_then(|long| long.get(key)?.integer());
             number.unwrap_or_default()
         };
         let target = long.as_ref().map(|long| long.text("target"));

@@ -1,7 +1,7 @@
-//! Whole files of the kind that people publish, and what stands beside them.
+//! Test fixtures: realistic Compose files and the files that they refer to.
 
-/// Files beside the Compose file, in `/srv/app`.
-pub const BESIDE: [(&str, &str); 12] = [
+/// The files next to the Compose file, in `/srv/app`.
+pub const SUPPORT_FILES: [(&str, &str); 12] = [
     (".env", "TAG=1.2\nDOMAIN=example.com\n"),
     ("db_password.txt", "secret\n"),
     ("root_password.txt", "secret\n"),
@@ -19,8 +19,8 @@ pub const BESIDE: [(&str, &str); 12] = [
     ),
 ];
 
-/// Name and text.
-pub const GOOD: [(&str, &str); 12] = [
+/// Valid Compose files, as name and contents.
+pub const VALID: [(&str, &str); 12] = [
     ("blog", BLOG),
     ("wordpress", WORDPRESS),
     ("monitoring", MONITORING),

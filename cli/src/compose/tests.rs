@@ -1,4 +1,4 @@
-//! Tests that span the files of this module.
+//! Tests of the Compose loader as a whole.
 
+mod errors;
 mod load;
-mod refused;

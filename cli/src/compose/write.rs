@@ -1,24 +1,24 @@
-//! A model as YAML again, for people and for other programs.
+//! Serialises a merged Compose model as YAML, for `swarm stack config`.
 
 use std::fmt::Write as _;
 
 use super::yaml::{Node, Value};
 
-/// The whole, with a line break at its end.
+/// Serialises a document, with a trailing newline.
 pub fn yaml(node: &Node) -> String {
     let mut text = String::new();
     value(&mut text, node, 0);
     text.trim_start().to_owned() + "\n"
 }
 
-/// What follows a key or the "-" of a list.
+/// Appends the value that follows a map key or a list item's "-".
 fn value(text: &mut String, node: &Node, depth: usize) {
     let indent = |text: &mut String| {
         text.push('\n');
         (0..depth).for_each(|_| text.push_str("  "));
     };
     match &node.value {
-        Value::Null | Value::Broken => text.push_str(" null"),
+        Value::Null | Value::Invalid => text.push_str(" null"),
         Value::Text {
             text: given,
             is_quoted,
@@ -45,13 +45,14 @@ fn value(text: &mut String, node: &Node, depth: usize) {
     }
 }
 
-/// In quotes wherever it could be read as something else.
+/// Formats a scalar, quoting it if it could be misread.
 fn scalar(text: &str, is_quoted: bool) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./@".contains(&byte);
     let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric() || "_./".contains(c));
     match !is_quoted && begins_well && text.bytes().all(plain) {
         true => text.to_owned(),
-        // JSON's quotes are YAML's, too. Whoever reads it fills variables in.
+        // A JSON string is valid YAML. "$" is escaped because the output will be interpolated
+        // again.
         false => serde_json::Value::from(text.replace('$', "$$")).to_string(),
     }
 }

@@ -1,26 +1,27 @@
-//! YAML as values that know where they stand. Aliases and merge keys are resolved here, within limits.
+//! Parses YAML into a tree that records line numbers. Expands aliases and merge keys, within
+//! size limits.
 //!
-//! A plain `yes` or `80:80` stays the text that it is: what a value means is said by whoever reads its key.
+//! Scalars such as `yes` or `80:80` stay strings: the code that reads a key decides its type.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
 
-use super::context::{Context, Place, TEXT_UNIT, VALUES_MAX};
+use super::context::{Context, Location, TEXT_UNIT, VALUES_MAX};
 
-/// Values inside values: no Compose file needs more, and every walk over them stays shallow.
+/// Maximum nesting depth. No Compose file needs more, and it bounds every recursion over the tree.
 const DEPTH_MAX: usize = 50;
 
-/// Documents of one file.
+/// Maximum number of documents in one file.
 const DOCUMENTS_MAX: usize = 100;
 
 pub type Map = BTreeMap<String, Node>;
 
-/// A value and where it stands.
+/// A YAML value and its location.
 #[derive(Clone, Debug)]
 pub struct Node {
-    pub place: Place,
+    pub location: Location,
     pub value: Value,
     pub mark: Mark,
 }
@@ -34,11 +35,11 @@ pub enum Value {
     },
     List(Vec<Node>),
     Map(Map),
-    /// What is wrong with it has been told: nobody says more about it.
-    Broken,
+    /// A value whose error was already reported; further errors about it are suppressed.
+    Invalid,
 }
 
-/// What the tags `!reset` and `!override` say to the merge with earlier files.
+/// The `!reset` or `!override` tag, which controls merging with earlier files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mark {
     #[default]
@@ -48,18 +49,18 @@ pub enum Mark {
 }
 
 impl Node {
-    pub fn new(place: Place, value: Value) -> Self {
+    pub fn new(location: Location, value: Value) -> Self {
         Self {
-            place,
+            location,
             value,
             mark: Mark::None,
         }
     }
 
-    pub fn of_text(place: Place, text: &str) -> Self {
+    pub fn of_text(location: Location, text: &str) -> Self {
         let text = text.to_owned();
         Self::new(
-            place,
+            location,
             Value::Text {
                 text,
                 is_quoted: true,
@@ -85,10 +86,10 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// How much of the limit a copy of it takes.
+    /// Returns the cost of copying this node, counted against [`VALUES_MAX`].
     pub fn weight(&self) -> usize {
         1 + match &self.value {
-            Value::Null | Value::Broken => 0,
+            Value::Null | Value::Invalid => 0,
             Value::Text { text, .. } => text.len() / TEXT_UNIT,
             Value::List(items) => items.iter().map(Node::weight).sum(),
             Value::Map(map) => {
@@ -101,13 +102,13 @@ impl Node {
     }
 }
 
-/// Why a text is no YAML, or more than is read, and in which line.
-pub type Wrong = (u32, String);
+/// A line number and a message, for a syntax error or an exceeded limit.
+pub type ParseError = (u32, String);
 
-/// All documents of a file.
-pub fn documents(all: &Context<'_>, text: &str, source: u32) -> Result<Vec<Node>, Wrong> {
+/// Parses all documents of a file.
+pub fn documents(context: &Context<'_>, text: &str, source: u32) -> Result<Vec<Node>, ParseError> {
     let mut builder = Builder {
-        all,
+        context,
         frames: Vec::new(),
         anchors: HashMap::new(),
         done: Vec::new(),
@@ -115,15 +116,15 @@ pub fn documents(all: &Context<'_>, text: &str, source: u32) -> Result<Vec<Node>
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| unreadable(text, &error))?;
         let line = u32::try_from(span.start.line()).unwrap_or(u32::MAX);
-        let place = Place { source, line };
-        let taken = builder.take(event, place);
+        let location = Location { source, line };
+        let taken = builder.take(event, location);
         taken.map_err(|message| (line, message))?;
     }
     Ok(builder.done)
 }
 
-/// One sentence for the usual slips, the parser's words for others.
-fn unreadable(text: &str, error: &ScanError) -> Wrong {
+/// Converts a syntax error. Common mistakes get a hint; others keep the parser's message.
+fn unreadable(text: &str, error: &ScanError) -> ParseError {
     let line = error.marker().line();
     let content = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
     let value = content.split_once(": ").map_or(content, |(_, value)| value);
@@ -135,22 +136,22 @@ fn unreadable(text: &str, error: &ScanError) -> Wrong {
             "a line cannot begin with a tab: use spaces".to_owned()
         }
         _ if error.info().contains("mapping values") => {
-            "a text with a colon and a space in it needs quotes, e.g. 'a: b'".to_owned()
+            "a string that contains a colon and a space needs quotes, e.g. 'a: b'".to_owned()
         }
         '*' | '%' | '@' | '`' => {
-            format!("a text that begins with {first} needs quotes, e.g. '{first}…'")
+            format!("a string that begins with {first} needs quotes, e.g. '{first}…'")
         }
-        _ => format!("this is no YAML: {}", error.info()),
+        _ => format!("invalid YAML: {}", error.info()),
     };
     (u32::try_from(line).unwrap_or(u32::MAX), message)
 }
 
-/// A list or map whose end has not come yet.
+/// A list or map that is still being parsed.
 struct Frame {
-    place: Place,
+    location: Location,
     mark: Mark,
     anchor: usize,
-    /// Levels of values below it.
+    /// Nesting depth of its contents.
     height: usize,
     open: Open,
 }
@@ -159,7 +160,7 @@ enum Open {
     List(Vec<Node>),
     Map {
         entries: Map,
-        key: Option<(String, Place, IsMerge)>,
+        key: Option<(String, Location, IsMerge)>,
         /// Values of `<<`.
         merged: Vec<Node>,
     },
@@ -174,20 +175,20 @@ struct Anchored {
 }
 
 struct Builder<'a> {
-    all: &'a Context<'a>,
+    context: &'a Context<'a>,
     frames: Vec<Frame>,
     anchors: HashMap<usize, Anchored>,
     done: Vec<Node>,
 }
 
 impl Builder<'_> {
-    fn take(&mut self, event: Event<'_>, place: Place) -> Result<(), String> {
+    fn take(&mut self, event: Event<'_>, location: Location) -> Result<(), String> {
         match event {
             Event::Scalar(text, style, anchor, tag) => {
-                self.scalar(&text, style, (anchor, tag.as_deref()), place)
+                self.scalar(&text, style, (anchor, tag.as_deref()), location)
             }
             Event::SequenceStart(anchor, tag) => {
-                self.open(Open::List(Vec::new()), (anchor, tag), place)
+                self.open(Open::List(Vec::new()), (anchor, tag), location)
             }
             Event::MappingStart(anchor, tag) => {
                 let open = Open::Map {
@@ -195,19 +196,19 @@ impl Builder<'_> {
                     key: None,
                     merged: Vec::new(),
                 };
-                self.open(open, (anchor, tag), place)
+                self.open(open, (anchor, tag), location)
             }
             Event::SequenceEnd | Event::MappingEnd => self.close(),
-            Event::Alias(anchor) => self.alias(anchor, place),
+            Event::Alias(anchor) => self.alias(anchor, location),
             _ => Ok(()),
         }
     }
 
     fn count(&self, values: usize) -> Result<(), String> {
-        match self.all.take(values) {
+        match self.context.take(values) {
             true => Ok(()),
             false => Err(format!(
-                "there are more than {VALUES_MAX} values, with those that aliases repeat"
+                "there are more than {VALUES_MAX} values after expanding aliases"
             )),
         }
     }
@@ -222,7 +223,7 @@ impl Builder<'_> {
         text: &str,
         style: ScalarStyle,
         (anchor, tag): (usize, Option<&Tag>),
-        place: Place,
+        location: Location,
     ) -> Result<(), String> {
         self.count(1 + text.len() / TEXT_UNIT)?;
         let (mark, is_text) = marked(tag)?;
@@ -234,32 +235,32 @@ impl Builder<'_> {
                 is_quoted,
             },
         };
-        let node = Node { place, value, mark };
+        let node = Node { location, value, mark };
         self.remember(anchor, &node, 0)?;
         match self.wants_key() {
-            true => self.key(text, !is_quoted && text == "<<", place),
+            true => self.key(text, !is_quoted && text == "<<", location),
             false => self.put(node, 0),
         }
     }
 
-    fn key(&mut self, text: &str, is_merge: IsMerge, place: Place) -> Result<(), String> {
+    fn key(&mut self, text: &str, is_merge: IsMerge, location: Location) -> Result<(), String> {
         let Some(Open::Map { entries, key, .. }) = self.frames.last_mut().map(|one| &mut one.open)
         else {
-            return Err("a key stands outside of a map".to_owned());
+            return Err("a key appears outside a map".to_owned());
         };
         if let Some(first) = entries.get(text) {
             return Err(format!(
-                "`{text}` is there twice, also in line {}: leave one out",
-                first.place.line
+                "duplicate key `{text}`, first defined on line {}: remove one of them",
+                first.location.line
             ));
         }
-        *key = Some((text.to_owned(), place, is_merge));
+        *key = Some((text.to_owned(), location, is_merge));
         Ok(())
     }
 
-    fn alias(&mut self, anchor: usize, place: Place) -> Result<(), String> {
+    fn alias(&mut self, anchor: usize, location: Location) -> Result<(), String> {
         let Some(anchored) = self.anchors.get(&anchor) else {
-            return Err("an alias cannot stand inside of what it names".to_owned());
+            return Err("an alias cannot be used inside its own anchor".to_owned());
         };
         self.count(anchored.weight)?;
         let (node, height) = (anchored.node.clone(), anchored.height);
@@ -268,7 +269,7 @@ impl Builder<'_> {
         }
         if self.wants_key() {
             let text = node.text().ok_or_else(no_key)?;
-            return self.key(text, false, place);
+            return self.key(text, false, location);
         }
         self.put(node, height)
     }
@@ -277,7 +278,7 @@ impl Builder<'_> {
         &mut self,
         open: Open,
         (anchor, tag): (usize, Option<Cow<'_, Tag>>),
-        place: Place,
+        location: Location,
     ) -> Result<(), String> {
         self.count(1)?;
         if self.wants_key() {
@@ -288,7 +289,7 @@ impl Builder<'_> {
         }
         let (mark, _) = marked(tag.as_deref())?;
         self.frames.push(Frame {
-            place,
+            location,
             mark,
             anchor,
             height: 0,
@@ -315,7 +316,7 @@ impl Builder<'_> {
             }
         };
         let node = Node {
-            place: frame.place,
+            location: frame.location,
             value,
             mark: frame.mark,
         };
@@ -324,7 +325,7 @@ impl Builder<'_> {
     }
 
     fn remember(&mut self, anchor: usize, node: &Node, height: usize) -> Result<(), String> {
-        // 0 is no anchor.
+        // 0 means no anchor.
         if anchor == 0 {
             return Ok(());
         }
@@ -359,9 +360,9 @@ impl Builder<'_> {
                 Some((_, _, true)) => {
                     return Err("`<<` takes a map or a list of maps, e.g. <<: *common".to_owned());
                 }
-                Some((name, place, false)) => {
-                    // People look for the key, not for the first line below it.
-                    node.place = place;
+                Some((name, location, false)) => {
+                    // Errors should point at the key's line, not at the first line of its value.
+                    node.location = location;
                     entries.insert(name, node);
                 }
                 None => return Err(no_key()),
@@ -372,15 +373,15 @@ impl Builder<'_> {
 }
 
 fn too_deep() -> String {
-    format!("values are more than {DEPTH_MAX} levels deep")
+    format!("values are nested more than {DEPTH_MAX} levels deep")
 }
 
 fn no_key() -> String {
-    "a key must be a text, e.g. image: nginx (a text that begins with { or [ needs quotes)"
+    "a key must be a string, e.g. image: nginx (a string that begins with { or [ needs quotes)"
         .to_owned()
 }
 
-/// What a tag says: a mark, and whether the value is a text whatever it looks like.
+/// Interprets a tag. Returns its merge mark, and whether it forces the value to be a string.
 fn marked(tag: Option<&Tag>) -> Result<(Mark, bool), String> {
     let Some(tag) = tag else {
         return Ok((Mark::None, false));
@@ -393,12 +394,12 @@ fn marked(tag: Option<&Tag>) -> Result<(Mark, bool), String> {
         (false, "reset") => Ok((Mark::Reset, false)),
         (false, "override") => Ok((Mark::Override, false)),
         _ => Err(format!(
-            "the tag {tag} is not known: there are !reset and !override"
+            "unknown tag {tag}: only !reset and !override are supported"
         )),
     }
 }
 
-/// Whether `<<` can bring it.
+/// Returns whether the node is a valid value for the merge key `<<`.
 fn can_merge(node: &Node) -> bool {
     match &node.value {
         Value::Null | Value::Map(_) => true,
@@ -407,7 +408,7 @@ fn can_merge(node: &Node) -> bool {
     }
 }
 
-/// Fills in what `<<` brings: what is there already wins.
+/// Adds the entries of a `<<` value. Existing entries take precedence.
 fn merge_key(entries: &mut Map, node: Node) {
     match node.value {
         Value::Map(map) => {

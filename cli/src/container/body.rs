@@ -1,4 +1,6 @@
-//! What `run` and `create` ask for, in Docker's JSON. Pure but for the files and variables that flags name.
+//! Builds the Docker API's container create request from the flags of `run` and `create`.
+//!
+//! Pure, except for reading the files and environment variables that flags name.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,20 +8,21 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 use swarm_proto::v1::{Mount, MountType};
 
-use super::flags::{Create, Limits, Place, Process};
-use crate::service::flags::{self, Health};
+use super::flags::{Create, Limits, Networking, Process};
+use crate::flag_values;
+use crate::service::flags::Health;
 use crate::terminal;
 
-/// The body of a create.
+/// Builds the body of `POST /containers/create`.
 pub fn create(given: &Create) -> Result<Value, String> {
-    let (process, rights, files) = (&given.process, &given.rights, &given.files);
-    let (image, command) = given.image.split_first().ok_or("an image is needed")?;
+    let (process, security, files) = (&given.process, &given.security, &given.files);
+    let (image, command) = given.image.split_first().ok_or("an image is required")?;
     let mut env = Vec::new();
     for file in &process.env_file {
-        env.extend(flags::env_file(file)?);
+        env.extend(flag_values::env_file(file)?);
     }
     for text in &process.env {
-        env.push(flags::env(text)?);
+        env.push(flag_values::env(text)?);
     }
     let mut labels = Map::new();
     for file in &given.label_file {
@@ -27,53 +30,53 @@ pub fn create(given: &Create) -> Result<Value, String> {
             std::fs::read_to_string(file).map_err(|error| format!("open {file}: {error}"))?;
         let lines = text.lines().map(str::trim_start);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let (key, value) = flags::key_value(line)?;
+            let (key, value) = flag_values::key_value(line)?;
             labels.insert(key, value.into());
         }
     }
     for text in &given.label {
-        let (key, value) = flags::key_value(text)?;
+        let (key, value) = flag_values::key_value(text)?;
         labels.insert(key, value.into());
     }
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     let (volumes, binds) = volumes(&files.volume, &here)?;
-    let (exposed, bindings) = ports(&given.place)?;
-    let (mode, endpoints) = networks(&given.place)?;
+    let (exposed, bindings) = ports(&given.networking)?;
+    let (mode, endpoints) = networks(&given.networking)?;
     let mounts: Result<Vec<Value>, String> = files
         .mount
         .iter()
-        .map(|text| flags::mount(text).map(|mount| mount_json(&mount, &here)))
+        .map(|text| flag_values::mount(text).map(|mount| mount_json(&mount, &here)))
         .collect();
     let [stdin, stdout, stderr] = attached(process)?;
     let mut host = json!({
         "Binds": binds,
         "NetworkMode": mode,
         "PortBindings": bindings,
-        "PublishAllPorts": given.place.publish_all,
+        "PublishAllPorts": given.networking.publish_all,
         "RestartPolicy": restart(&given.restart)?,
         "AutoRemove": given.rm,
         "VolumesFrom": files.volumes_from,
-        "CapAdd": rights.cap_add,
-        "CapDrop": rights.cap_drop,
-        "CgroupnsMode": rights.cgroupns,
-        "Dns": given.place.dns,
-        "DnsOptions": given.place.dns_option,
-        "DnsSearch": given.place.dns_search,
-        "ExtraHosts": given.place.add_host,
+        "CapAdd": security.cap_add,
+        "CapDrop": security.cap_drop,
+        "CgroupnsMode": security.cgroupns,
+        "Dns": given.networking.dns,
+        "DnsOptions": given.networking.dns_option,
+        "DnsSearch": given.networking.dns_search,
+        "ExtraHosts": given.networking.add_host,
         "GroupAdd": process.group_add,
-        "IpcMode": rights.ipc,
-        "PidMode": rights.pid,
-        "UTSMode": rights.uts,
-        "Privileged": rights.privileged,
+        "IpcMode": security.ipc,
+        "PidMode": security.pid,
+        "UTSMode": security.uts,
+        "Privileged": security.privileged,
         "ReadonlyRootfs": files.read_only,
-        "SecurityOpt": rights.security_opt,
+        "SecurityOpt": security.security_opt,
         "Tmpfs": tmpfs(&files.tmpfs),
         "ShmSize": files.shm_size.unwrap_or_default(),
-        "Sysctls": pairs(&rights.sysctl)?,
-        "Ulimits": each(&rights.ulimit, ulimit)?,
-        "Devices": each(&rights.device, device)?,
-        "DeviceCgroupRules": rights.device_cgroup_rule,
-        "OomScoreAdj": rights.oom_score_adj,
+        "Sysctls": pairs(&security.sysctl)?,
+        "Ulimits": each(&security.ulimit, ulimit)?,
+        "Devices": each(&security.device, device)?,
+        "DeviceCgroupRules": security.device_cgroup_rule,
+        "OomScoreAdj": security.oom_score_adj,
         "Mounts": mounts?,
         "LogConfig": {
             "Type": given.log_driver.as_deref().unwrap_or_default(),
@@ -88,13 +91,13 @@ pub fn create(given: &Create) -> Result<Value, String> {
     {
         host["ConsoleSize"] = json!([rows, columns]);
     }
-    if rights.oom_kill_disable {
+    if security.oom_kill_disable {
         host["OomKillDisable"] = true.into();
     }
     add(&mut host, limits(&given.limits));
     let mut body = json!({
-        "Hostname": given.place.hostname,
-        "Domainname": given.place.domainname,
+        "Hostname": given.networking.hostname,
+        "Domainname": given.networking.domainname,
         "User": process.user,
         "ExposedPorts": exposed,
         "Tty": process.tty,
@@ -107,7 +110,7 @@ pub fn create(given: &Create) -> Result<Value, String> {
         "Image": image,
         "Volumes": volumes,
         "WorkingDir": process.workdir,
-        "MacAddress": given.place.mac_address,
+        "MacAddress": given.networking.mac_address,
         "Labels": labels,
         "HostConfig": host,
         "NetworkingConfig": {"EndpointsConfig": endpoints},
@@ -130,7 +133,7 @@ pub fn create(given: &Create) -> Result<Value, String> {
     Ok(body)
 }
 
-/// Whether standard input, output and error are this program's: those that are named, or all that there are.
+/// Returns whether to attach stdin, stdout and stderr: the streams in `--attach`, by default all.
 fn attached(process: &Process) -> Result<[bool; 3], String> {
     let streams = ["stdin", "stdout", "stderr"];
     let given: Vec<String> = process
@@ -154,7 +157,7 @@ pub fn add(to: &mut Value, more: Value) {
     }
 }
 
-/// The limits that were given, and no others.
+/// Returns a JSON object with only the resource limits that were given.
 pub fn limits(limits: &Limits) -> Value {
     let fields = [
         ("NanoCpus", limits.cpus.map(Value::from)),
@@ -178,7 +181,7 @@ pub fn limits(limits: &Limits) -> Value {
     Value::Object(given.collect())
 }
 
-/// "on-failure:3"
+/// Parses a restart policy, e.g. "on-failure:3".
 pub fn restart(text: &str) -> Result<Value, String> {
     let (name, tries) = text.split_once(':').unwrap_or((text, "0"));
     let tries: u32 = tries.parse().map_err(|_| {
@@ -196,13 +199,13 @@ fn each(
 
 fn pairs(texts: &[String]) -> Result<Map<String, Value>, String> {
     let pair = |text: &String| {
-        let (key, value) = flags::key_value(text)?;
+        let (key, value) = flag_values::key_value(text)?;
         Ok((key, value.into()))
     };
     texts.iter().map(pair).collect()
 }
 
-/// "/run:size=64m"
+/// Parses `--tmpfs` values, e.g. "/run:size=64m".
 fn tmpfs(texts: &[String]) -> Map<String, Value> {
     let each = texts.iter().map(|text| {
         let (target, options) = text.split_once(':').unwrap_or((text, ""));
@@ -211,16 +214,16 @@ fn tmpfs(texts: &[String]) -> Map<String, Value> {
     each.collect()
 }
 
-/// "nofile=1024:2048"
+/// Parses a ulimit, e.g. "nofile=1024:2048".
 fn ulimit(text: &str) -> Result<Value, String> {
-    let wrong = || format!("invalid ulimit argument: {text}: as in nofile=1024:2048");
-    let (name, limits) = text.split_once('=').ok_or_else(wrong)?;
+    let invalid = || format!("invalid ulimit argument: {text}: as in nofile=1024:2048");
+    let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    let number = |text: &str| text.parse::<i64>().map_err(|_| wrong());
+    let number = |text: &str| text.parse::<i64>().map_err(|_| invalid());
     Ok(json!({"Name": name, "Soft": number(soft)?, "Hard": number(hard)?}))
 }
 
-/// "/dev/sda:/dev/xvda:rwm"
+/// Parses a device mapping, e.g. "/dev/sda:/dev/xvda:rwm".
 fn device(text: &str) -> Result<Value, String> {
     let parts: Vec<&str> = text.split(':').collect();
     let is_access = |text: &str| !text.is_empty() && text.chars().all(|c| "rwm".contains(c));
@@ -234,7 +237,7 @@ fn device(text: &str) -> Result<Value, String> {
     Ok(json!({"PathOnHost": source, "PathInContainer": target, "CgroupPermissions": access}))
 }
 
-/// A path of this machine as it is from the root.
+/// Makes a local path absolute, relative to `here`.
 fn absolute(path: &str, here: &Path) -> String {
     match path.starts_with('/') {
         true => path.to_owned(),
@@ -249,14 +252,14 @@ fn absolute(path: &str, here: &Path) -> String {
     }
 }
 
-/// Volumes without a name, then what has a source.
+/// Splits `--volume` values into anonymous volumes and `Binds` entries.
 fn volumes(texts: &[String], here: &Path) -> Result<(Map<String, Value>, Vec<String>), String> {
     let (mut unnamed, mut binds) = (Map::new(), Vec::new());
     for text in texts {
         match text.split_once(':') {
             None if text.starts_with('/') => drop(unnamed.insert(text.clone(), json!({}))),
             Some((source, rest)) if !source.is_empty() && !rest.is_empty() => {
-                // "./data" is a directory here, "data" a volume.
+                // "./data" is a local directory; "data" is a volume.
                 let source = match source.starts_with('.') || source.starts_with('/') {
                     true => absolute(source, here),
                     false => source.to_owned(),
@@ -287,17 +290,17 @@ fn mount_json(mount: &Mount, here: &Path) -> Value {
 
 type Object = Map<String, Value>;
 
-/// Ports that are exposed, and those that are published.
-fn ports(place: &Place) -> Result<(Object, Object), String> {
+/// Returns `ExposedPorts` and `PortBindings`.
+fn ports(networking: &Networking) -> Result<(Object, Object), String> {
     let (mut exposed, mut bindings) = (Object::new(), Object::new());
-    for text in &place.expose {
-        for port in flags::publish(text)? {
+    for text in &networking.expose {
+        for port in flag_values::publish(text)? {
             let name = format!("{}/{}", port.target_port, port.protocol().word());
             exposed.insert(name, json!({}));
         }
     }
-    for text in &place.publish {
-        for port in flags::publish(text)? {
+    for text in &networking.publish {
+        for port in flag_values::publish(text)? {
             let name = format!("{}/{}", port.target_port, port.protocol().word());
             let number = match port.published_port {
                 0 => String::new(),
@@ -313,25 +316,25 @@ fn ports(place: &Place) -> Result<(Object, Object), String> {
     Ok((exposed, bindings))
 }
 
-/// The first network, and the container's places on all. `--ip` and `--alias` are for the first.
-fn networks(place: &Place) -> Result<(String, Map<String, Value>), String> {
+/// Returns the network mode and the endpoints. `--ip` and `--alias` apply to the first network.
+fn networks(networking: &Networking) -> Result<(String, Map<String, Value>), String> {
     let mut all = Map::new();
     let mut mode = String::new();
-    for text in &place.network {
+    for text in &networking.network {
         let (name, endpoint) = endpoint(text)?;
         if mode.is_empty() {
             mode.clone_from(&name);
         }
         all.insert(name, endpoint);
     }
-    if !place.network_alias.is_empty() || !place.ip.is_empty() || !place.ip6.is_empty() {
+    if !networking.network_alias.is_empty() || !networking.ip.is_empty() || !networking.ip6.is_empty() {
         if mode.is_empty() {
-            return Err("--ip and --network-alias need a --network to be on".to_owned());
+            return Err("--ip and --network-alias require --network".to_owned());
         }
         if let Some(first) = all.get_mut(&mode) {
             add(
                 first,
-                endpoint_json(&place.ip, &place.ip6, &place.network_alias),
+                endpoint_json(&networking.ip, &networking.ip6, &networking.network_alias),
             );
         }
     }
@@ -342,7 +345,7 @@ fn networks(place: &Place) -> Result<(String, Map<String, Value>), String> {
             1 => all.clear(),
             _ => {
                 return Err(format!(
-                    "a container on the network {mode:?} can be on no other"
+                    "the networks host, none and container:NAME cannot be combined with others (first network: {mode:?})"
                 ));
             }
         }
@@ -350,7 +353,7 @@ fn networks(place: &Place) -> Result<(String, Map<String, Value>), String> {
     Ok((mode, all))
 }
 
-/// A place on a network.
+/// Builds the `EndpointSettings` for one network.
 pub fn endpoint_json(ip: &str, ip6: &str, aliases: &[String]) -> Value {
     let mut endpoint = json!({});
     if !ip.is_empty() {
@@ -365,7 +368,7 @@ pub fn endpoint_json(ip: &str, ip6: &str, aliases: &[String]) -> Value {
     endpoint
 }
 
-/// Reads "name", or "name=net,alias=a,ip=10.0.0.5,mac-address=…,driver-opt=k=v".
+/// Parses "name" or "name=net,alias=a,ip=10.0.0.5,mac-address=…,driver-opt=k=v".
 fn endpoint(text: &str) -> Result<(String, Value), String> {
     if !text.contains('=') {
         return Ok((text.to_owned(), json!({})));
@@ -383,7 +386,7 @@ fn endpoint(text: &str) -> Result<(String, Value), String> {
             "ip6" => ip6 = value,
             "mac-address" => value.clone_into(&mut mac),
             "driver-opt" => {
-                let (key, value) = flags::key_value(value)?;
+                let (key, value) = flag_values::key_value(value)?;
                 options.insert(key, value.into());
             }
             other => return Err(format!("invalid field key {other} of network {text:?}")),

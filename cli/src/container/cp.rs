@@ -1,4 +1,4 @@
-//! `swarm cp`: files between a container and this machine.
+//! `swarm cp`: copies files between a container and the local file system.
 
 mod extract;
 mod pack;
@@ -12,17 +12,18 @@ use base64::Engine as _;
 use serde_json::Value;
 
 use self::pack::pack;
-use crate::engine::{Call, Engine, Pieces, upload};
+use crate::engine::{ApiRequest, Engine, BodyReader, upload};
 use crate::failure::{Failure, Result};
 
-/// What Go's os.FileMode has for a directory.
+/// The directory bit of Go's `os.FileMode`.
 const DIRECTORY: u64 = 1 << 31;
-/// With the state of what is at a path.
+/// The response header that carries a path's metadata, as base64-encoded JSON.
 const STAT: &str = "x-docker-container-path-stat";
 
-/// Copy files/folders between a container of this node and the local filesystem
+/// Copy files/folders between a container on this node and the local filesystem
 ///
-/// "-" as the source reads a tar archive from standard input, as the destination it writes one to standard output.
+/// Use "-" as the source to read a tar archive from STDIN, or as the destination to write a tar
+/// archive to STDOUT.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Cp {
     /// Archive mode (copy all uid/gid information)
@@ -31,16 +32,16 @@ pub struct Cp {
     /// Always follow symbol link in SRC_PATH
     #[arg(short = 'L', long)]
     follow_link: bool,
-    /// Suppress progress output; there is none
+    /// Suppress progress output (accepted for compatibility; no progress is shown)
     #[arg(short, long)]
     quiet: bool,
-    /// CONTAINER:PATH, a path of this machine, or "-"
+    /// Source: CONTAINER:PATH, a local path, or "-"
     source: String,
-    /// The same
+    /// Destination: CONTAINER:PATH, a local path, or "-"
     destination: String,
 }
 
-/// "web:/etc" is in a container; "./a:b" and "/a:b" are here.
+/// Splits "web:/etc" into container and path. "./a:b" and "/a:b" are local paths.
 fn in_container(text: &str) -> Option<(&str, &str)> {
     let (container, path) = text.split_once(':')?;
     let here = container.is_empty() || container.starts_with('.') || container.contains('/');
@@ -48,7 +49,7 @@ fn in_container(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Cp {
-    /// Copies.
+    /// Copies to or from the container.
     pub async fn run(self, engine: &Engine) -> Result {
         match (in_container(&self.source), in_container(&self.destination)) {
             (Some((container, path)), None) => self.fetch(container, path, engine).await,
@@ -59,7 +60,7 @@ impl Cp {
     }
 
     async fn fetch(&self, container: &str, path: &str, engine: &Engine) -> Result {
-        // The copy is named after the path that was typed, never after what the container says.
+        // Name the copy after the path argument, never after a name that the container supplies.
         let name = Path::new(path).file_name().filter(|_| !is_contents(path));
         let name = name.map(OsStr::to_owned);
         let mut path = path.to_owned();
@@ -70,15 +71,15 @@ impl Cp {
             target.clone_into(&mut path);
         }
         let archive =
-            engine.stream(Call::get(&["containers", container, "archive"]).with("path", &path));
-        let mut pieces = Pieces::of(archive.await?);
+            engine.stream(ApiRequest::get(&["containers", container, "archive"]).with("path", &path));
+        let mut reader = BodyReader::of(archive.await?);
         let destination = self.destination.clone();
         blocking(move || {
             if destination == "-" {
-                return io::copy(&mut pieces, &mut io::stdout().lock()).map(drop);
+                return io::copy(&mut reader, &mut io::stdout().lock()).map(drop);
             }
             unpack(
-                pieces,
+                reader,
                 name.as_deref(),
                 Path::new(&destination),
                 destination.ends_with('/'),
@@ -89,7 +90,7 @@ impl Cp {
 
     async fn send(&self, container: &str, path: &str, engine: &Engine) -> Result {
         let put = |directory: &str| {
-            Call::put(&["containers", container, "archive"])
+            ApiRequest::put(&["containers", container, "archive"])
                 .with("path", directory)
                 .with("noOverwriteDirNonDir", "true")
                 .flag("copyUIDGID", self.archive)
@@ -107,7 +108,7 @@ impl Cp {
         };
         let is_directory = found.map_err(about)?.is_dir();
         let mut there = stat(container, path, engine).await?;
-        // A link that was typed as the destination is followed, inside the container.
+        // A symbolic link given as the destination is resolved inside the container.
         let resolved = there.as_ref().and_then(link_target).map(str::to_owned);
         let path = resolved.as_deref().unwrap_or(path);
         if resolved.is_some() {
@@ -137,25 +138,25 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Exit(0)),
         Ok(Err(error)) => Err(error.to_string().into()),
-        Err(error) => Err(format!("ended abnormally: {error}").into()),
+        Err(error) => Err(format!("the copy thread failed: {error}").into()),
     }
 }
 
-/// What is at a path of a container; `None`: nothing.
+/// Returns the metadata of a path in a container; `None` if the path does not exist.
 async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Value>> {
-    let call = Call::head(&["containers", container, "archive"]).with("path", path);
-    let answer = match engine.stream(call).await {
-        Ok(answer) => answer,
+    let call = ApiRequest::head(&["containers", container, "archive"]).with("path", path);
+    let response = match engine.stream(call).await {
+        Ok(response) => response,
         Err(failure) if failure.is_missing() => {
-            // A container that is not there is another matter.
+            // A missing container also gives 404, but must be an error.
             engine
-                .call(Call::get(&["containers", container, "json"]))
+                .call(ApiRequest::get(&["containers", container, "json"]))
                 .await?;
             return Ok(None);
         }
         Err(failure) => return Err(failure),
     };
-    let text = answer.headers().get(STAT).map(http::HeaderValue::as_bytes);
+    let text = response.headers().get(STAT).map(http::HeaderValue::as_bytes);
     let decoded = base64::engine::general_purpose::STANDARD.decode(text.unwrap_or_default());
     let stat = decoded
         .ok()
@@ -163,7 +164,7 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Val
     Ok(Some(stat.unwrap_or_default()))
 }
 
-/// Where a symbolic link in a container ends.
+/// Returns the resolved target if the path is a symbolic link.
 fn link_target(stat: &Value) -> Option<&str> {
     stat["linkTarget"]
         .as_str()
@@ -175,21 +176,22 @@ fn at(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// "dir/." is what is in it.
+/// Returns whether the path selects a directory's contents, as "dir/." does.
 fn is_contents(path: &str) -> bool {
     path == "." || path.ends_with("/.")
 }
 
-/// Where something goes in a container.
+/// The destination of an upload in a container.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
-    /// The archive is unpacked there,
+    /// The directory in which the archive is extracted.
     directory: String,
-    /// and has it under this name; "." for what is in a directory.
+    /// The name of the archive's top entry; "." to copy a directory's contents.
     name: String,
 }
 
-/// `there`: what is at `path` already, and whether that is a directory.
+/// Chooses the destination by the rules of `docker cp`. `there` is `None` if `path` does not
+/// exist, and otherwise whether it is a directory.
 fn target(
     source: &Path,
     contents: bool,
@@ -211,7 +213,7 @@ fn target(
         Some(true) => {
             let whole = fs::canonicalize(source).unwrap_or_else(|_| source.to_owned());
             let name = source.file_name().or_else(|| whole.file_name());
-            let name = name.ok_or_else(|| format!("{} has no name", source.display()))?;
+            let name = name.ok_or_else(|| format!("cannot determine the file name of {}", source.display()))?;
             Ok(Target {
                 directory: path.to_owned(),
                 name: name.to_string_lossy().into_owned(),
@@ -223,24 +225,25 @@ fn target(
     }
 }
 
-/// Unpacks an archive of one file or directory at `place`, or under `name` in it if it is a directory.
-/// Without a name, the contents of the archived directory go into `place`.
+/// Extracts an archive of one file or directory to `destination`, or to `name` inside `destination`
+/// if that is a directory. Without a name, the contents of the archived directory go into
+/// `destination`.
 ///
-/// `place` may be a link to a directory. No other link is followed.
+/// `destination` may be a link to a directory. No other link is followed.
 fn unpack(
     archive: impl io::Read,
     name: Option<&OsStr>,
-    place: &Path,
+    destination: &Path,
     is_directory: bool,
 ) -> io::Result<()> {
-    if place.is_dir() {
-        return extract::extract(archive, place, name);
+    if destination.is_dir() {
+        return extract::extract(archive, destination, name);
     }
-    let Some(name) = place.file_name().filter(|_| !is_directory) else {
-        let missing = format!("no such directory: {}", place.display());
+    let Some(name) = destination.file_name().filter(|_| !is_directory) else {
+        let missing = format!("no such directory: {}", destination.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, missing));
     };
-    let parent = place.parent().filter(|parent| *parent != Path::new(""));
+    let parent = destination.parent().filter(|parent| *parent != Path::new(""));
     extract::extract(archive, parent.unwrap_or(Path::new(".")), Some(name))
 }
 
@@ -249,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_in_a_container_or_here() {
+    fn container_paths_are_distinguished_from_local_paths() {
         assert_eq!(in_container("web:/etc"), Some(("web", "/etc")));
         for here in ["/a:b", "./a:b", "a/b:c", "-", "file", ":x"] {
             assert_eq!(in_container(here), None, "{here}");
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_goes_where_docker_puts_it() {
+    fn upload_destinations_match_docker() {
         let at = |contents, directory, path, there| {
             target(Path::new("/src/a"), contents, directory, path, there)
                 .map(|target| (target.directory, target.name))
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_goes_where_docker_puts_it() {
+    fn download_destinations_match_docker() {
         let dir = tempfile::tempdir().unwrap();
         let source = dir.path().join("src");
         fs::create_dir_all(source.join("sub")).unwrap();
@@ -294,7 +297,7 @@ mod tests {
         assert!(dir.path().join("new/sub/file").exists());
         assert!(unpack(archive(), name, &there.join("kept"), false).is_err());
         assert!(unpack(archive(), name, &dir.path().join("none/"), true).is_err());
-        // Nothing is left beside it.
+        // No temporary files are left behind.
         let left = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(left, 3);
     }

@@ -1,21 +1,21 @@
-//! The flags of `run` and `create`. What they mean is in [`super::body`].
+//! The flags of `run` and `create`. [`super::body`] converts them into a request.
 
 use crate::output::human;
 use crate::service::flags::Health;
 
-/// What a container shall be.
+/// The flags that `run` and `create` share.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Create {
     #[command(flatten)]
     pub process: Process,
     #[command(flatten)]
-    pub place: Place,
+    pub networking: Networking,
     #[command(flatten)]
     pub files: Files,
     #[command(flatten)]
     pub limits: Limits,
     #[command(flatten)]
-    pub rights: Rights,
+    pub security: Security,
     #[command(flatten)]
     pub health: Health,
     /// Assign a name to the container
@@ -27,10 +27,12 @@ pub struct Create {
     /// Read in a line delimited file of labels
     #[arg(long)]
     pub label_file: Vec<String>,
-    /// Restart policy to apply when a container exits ("no", "on-failure[:max-retries]", "always", "unless-stopped")
+    /// Restart policy to apply when a container exits ("no", "on-failure[:max-retries]", "always",
+    /// "unless-stopped")
     #[arg(long, default_value = "no")]
     pub restart: String,
-    /// Logging driver for the container ("json-file", "local", "none", "journald", "syslog", "otlp")
+    /// Logging driver for the container ("json-file", "local", "none", "journald", "syslog",
+    /// "otlp")
     #[arg(long)]
     pub log_driver: Option<String>,
     /// Log driver options ("max-size=10m", "tag={{.Name}}")
@@ -54,7 +56,7 @@ pub struct Create {
     /// Print usage
     #[arg(long, action = clap::ArgAction::Help)]
     pub help: Option<std::primitive::bool>,
-    /// The image, then the command and its arguments
+    /// Image, followed by the command and its arguments
     #[arg(
         required = true,
         trailing_var_arg = true,
@@ -63,7 +65,7 @@ pub struct Create {
     pub image: Vec<String>,
 }
 
-/// The program that runs.
+/// Flags for the container's main process.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Process {
     /// Attach to STDIN, STDOUT or STDERR
@@ -104,9 +106,9 @@ pub struct Process {
     pub stop_timeout: Option<i64>,
 }
 
-/// Where it is found.
+/// Flags for networks, ports and DNS.
 #[derive(clap::Args, Clone, Debug, Default)]
-pub struct Place {
+pub struct Networking {
     /// Connect a container to a network (a name, or name=NET,alias=A,ip=ADDRESS)
     #[arg(long, alias = "net")]
     pub network: Vec<String>,
@@ -151,7 +153,7 @@ pub struct Place {
     pub dns_option: Vec<String>,
 }
 
-/// What it finds on its disk.
+/// Flags for volumes, mounts and the root file system.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Files {
     /// Bind mount a volume (NAME:/in/the/container, or /on/the/host:/in/the/container[:ro])
@@ -174,7 +176,7 @@ pub struct Files {
     pub shm_size: Option<i64>,
 }
 
-/// What it may use. `update` takes these too.
+/// Flags for resource limits, shared with `update`.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Limits {
     /// Number of CPUs
@@ -212,9 +214,9 @@ pub struct Limits {
     pub blkio_weight: Option<i64>,
 }
 
-/// What it may do.
+/// Flags for privileges, devices and namespaces.
 #[derive(clap::Args, Clone, Debug, Default)]
-pub struct Rights {
+pub struct Security {
     /// Add Linux capabilities
     #[arg(long)]
     pub cap_add: Vec<String>,
@@ -259,7 +261,7 @@ pub struct Rights {
     pub oom_score_adj: i32,
 }
 
-/// A size, or -1.
+/// Parses `--memory-swap`: a size, or -1 for unlimited.
 fn swap(text: &str) -> Result<i64, String> {
     match text {
         "-1" => Ok(-1),

@@ -1,12 +1,12 @@
-//! `swarm inspect`: whatever has this name.
+//! `swarm inspect`: looks up an object of any type by name or ID.
 
 use serde_json::Value;
 
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::{Failure, Result};
 use crate::output::list;
 
-/// Kinds of things by name, and the path that each is under, in the order in which they are looked for.
+/// Object types in lookup order, each with the prefix and suffix of its API path.
 const KINDS: [(&str, &str, &str); 8] = [
     ("container", "containers", "/json"),
     ("image", "images", "/json"),
@@ -18,7 +18,7 @@ const KINDS: [(&str, &str, &str); 8] = [
     ("plugin", "plugins", "/json"),
 ];
 
-/// Return low-level information on containers, images and other objects of this node and its swarm
+/// Return low-level information on containers, images and other objects
 #[derive(clap::Args, Clone, Debug)]
 pub struct Inspect {
     /// Format output using a Go template, or 'json'
@@ -36,7 +36,7 @@ pub struct Inspect {
 }
 
 impl Inspect {
-    /// Shows each.
+    /// Prints each object, then an error for each name that was not found.
     pub async fn run(self, engine: &Engine) -> Result {
         if !self.r#type.is_empty() && !KINDS.iter().any(|(kind, ..)| *kind == self.r#type) {
             return Err(format!("unknown type: {:?}", self.r#type).into());
@@ -55,12 +55,12 @@ impl Inspect {
         let wanted = KINDS
             .iter()
             .filter(|(kind, ..)| self.r#type.is_empty() || self.r#type == *kind);
-        for (_, place, end) in wanted {
-            let path = [*place, name, end.trim_start_matches('/')];
+        for (_, collection, end) in wanted {
+            let path = [*collection, name, end.trim_start_matches('/')];
             let path = &path[..if end.is_empty() { 2 } else { 3 }];
-            match engine.call(Call::get(path).flag("size", self.size)).await {
+            match engine.call(ApiRequest::get(path).flag("size", self.size)).await {
                 Ok(found) => return Ok(found),
-                // In no swarm, or on a worker, there are no nodes and services to be seen.
+                // On a worker or outside a swarm, swarm objects are unavailable (503).
                 Err(Failure::Engine { status, .. })
                     if [404, 501, 503].contains(&status.as_u16()) => {}
                 Err(failure) => return Err(failure),

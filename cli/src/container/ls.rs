@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::short;
 
-/// Characters of a command that a table shows.
+/// Number of characters of a command shown in a table.
 const COMMAND_SHOWN: usize = 20;
 
 const WITH_SIZE: Columns = &[
@@ -25,7 +25,7 @@ const WITH_SIZE: Columns = &[
 ];
 const COLUMNS: Columns = WITH_SIZE.split_at(WITH_SIZE.len() - 1).0;
 
-/// List the containers of this node, also those of tasks
+/// List containers on this node, including those of tasks
 #[derive(clap::Args, Clone, Debug)]
 pub struct Ps {
     /// Show all containers (default shows just running)
@@ -50,7 +50,7 @@ pub struct Ps {
     format: Format,
 }
 
-/// Filters as the engine takes them.
+/// Encodes `--filter` values as the Docker API's `filters` parameter.
 pub fn filters(given: &[String]) -> Result<Option<String>> {
     let mut all: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for text in given {
@@ -63,11 +63,11 @@ pub fn filters(given: &[String]) -> Result<Option<String>> {
 }
 
 impl Ps {
-    /// Shows them.
+    /// Prints the list of containers.
     pub async fn run(self, engine: &Engine) -> Result {
         let limit = if self.latest { 1 } else { self.last };
         let limit = (limit > 0).then(|| limit.to_string());
-        let call = Call::get(&["containers", "json"])
+        let call = ApiRequest::get(&["containers", "json"])
             .flag("all", self.all)
             .flag("size", self.size)
             .some("limit", limit.as_deref())
@@ -152,7 +152,7 @@ impl Ps {
     }
 }
 
-/// "0.0.0.0:8080->80/tcp, 443/tcp"
+/// Formats the PORTS column, e.g. "0.0.0.0:8080->80/tcp, 443/tcp".
 fn ports(ports: &Value) -> String {
     let shown = ports.as_array().into_iter().flatten().map(|port| {
         let (private, kind) = (&port["PrivatePort"], port["Type"].as_str().unwrap_or("tcp"));
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_shown_with_where_they_lead() {
+    fn ports_are_shown_with_their_mappings() {
         let all = json!([
             {"IP": "0.0.0.0", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"},
             {"IP": "::", "PrivatePort": 80, "PublicPort": 8080, "Type": "tcp"},
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_of_one_key_are_together() {
+    fn filters_are_grouped_by_key() {
         let given = ["name=a", "name=b", "label=k=v"].map(str::to_owned);
         let text = filters(&given).unwrap().unwrap();
         assert_eq!(text, r#"{"label":["k=v"],"name":["a","b"]}"#);

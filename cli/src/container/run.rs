@@ -1,4 +1,4 @@
-//! `swarm run`, `create`, `start` and `attach`: a container at this program's standard streams.
+//! `swarm run`, `create`, `start` and `attach`: start containers and attach to their streams.
 
 use std::path::Path;
 
@@ -6,20 +6,20 @@ use serde_json::Value;
 
 use super::body;
 use super::flags::Create;
-use crate::engine::session::{self, End, How};
-use crate::engine::{Call, Engine, Lines};
+use crate::engine::session::{self, End, SessionOptions};
+use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::exec::exit;
 use crate::failure::{Failure, Result};
 use crate::image::pull;
 use crate::output;
 use crate::terminal;
 
-/// The engine could not do it.
-pub const REFUSED: u8 = 125;
-/// The command is there and cannot be run.
-const NOT_RUNNABLE: u8 = 126;
-/// There is no such command.
-const NO_COMMAND: u8 = 127;
+/// Exit status when the CLI or the daemon fails, as with `docker run`.
+pub const EXIT_DAEMON_ERROR: u8 = 125;
+/// Exit status when the container's command exists but cannot be executed.
+const EXIT_CANNOT_EXECUTE: u8 = 126;
+/// Exit status when the container's command does not exist.
+const EXIT_NOT_FOUND: u8 = 127;
 
 /// Create and run a new container on this node
 #[derive(clap::Args, Clone, Debug)]
@@ -37,7 +37,7 @@ pub struct Run {
     create: Create,
 }
 
-/// Start one or more stopped containers of this node
+/// Start one or more stopped containers on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Start {
     /// Attach STDOUT/STDERR and forward signals
@@ -49,12 +49,12 @@ pub struct Start {
     /// Override the key sequence for detaching a container
     #[arg(long, default_value = "")]
     detach_keys: String,
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true, value_name = "CONTAINER")]
     containers: Vec<String>,
 }
 
-/// Attach local standard input, output, and error streams to a running container of this node
+/// Attach local standard input, output, and error streams to a running container on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Attach {
     /// Override the key sequence for detaching a container
@@ -66,16 +66,16 @@ pub struct Attach {
     /// Proxy received signals to the process
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
     sig_proxy: std::primitive::bool,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
-/// Makes a container and prints its ID.
+/// Creates a container and prints its ID.
 pub async fn create(flags: Create, engine: &Engine) -> Result {
-    output::line(&made(&flags, &body::create(&flags)?, engine).await?)
+    output::line(&create_container(&flags, &body::create(&flags)?, engine).await?)
 }
 
-/// Makes and starts one; without `--detach`, ends with its exit status.
+/// Creates and starts a container. Without `--detach`, exits with the container's exit status.
 pub async fn run(flags: Run, engine: &Engine) -> Result {
     let (id, body) = async {
         let process = &flags.create.process;
@@ -90,17 +90,17 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
                 body[field] = false.into();
             }
         }
-        let id = made(&flags.create, &body, engine).await?;
+        let id = create_container(&flags.create, &body, engine).await?;
         Ok::<_, Failure>((id, body))
     }
     .await
-    .map_err(|failure| with_code(failure, REFUSED))?;
+    .map_err(|failure| with_code(failure, EXIT_DAEMON_ERROR))?;
     if flags.detach {
-        let started = engine.call(Call::post(&["containers", &id, "start"])).await;
+        let started = engine.call(ApiRequest::post(&["containers", &id, "start"])).await;
         started.map_err(not_started)?;
         return output::line(&id);
     }
-    let joined = Joined {
+    let attachment = Attachment {
         id: &id,
         tty: body["Tty"] == true,
         input: body["AttachStdin"] == true,
@@ -109,15 +109,15 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
         signals: flags.sig_proxy,
         removed: flags.create.rm,
     };
-    joined.start(engine).await.map_err(not_started)
+    attachment.start(engine).await.map_err(not_started)
 }
 
-/// Starts containers, or one at this program's standard streams.
+/// Starts containers, or starts one container and attaches to it.
 pub async fn start(flags: Start, engine: &Engine) -> Result {
     if !flags.attach && !flags.interactive {
-        return super::verbs::each(&flags.containers, async |container| {
+        return super::each(&flags.containers, async |container| {
             engine
-                .call(Call::post(&["containers", container, "start"]))
+                .call(ApiRequest::post(&["containers", container, "start"]))
                 .await
         })
         .await;
@@ -126,9 +126,9 @@ pub async fn start(flags: Start, engine: &Engine) -> Result {
         return Err("you cannot start and attach multiple containers at once".into());
     };
     let found = engine
-        .call(Call::get(&["containers", container, "json"]))
+        .call(ApiRequest::get(&["containers", container, "json"]))
         .await?;
-    let joined = Joined {
+    let attachment = Attachment {
         id: found["Id"].as_str().unwrap_or(container),
         tty: found["Config"]["Tty"] == true,
         input: flags.interactive && found["Config"]["OpenStdin"] == true,
@@ -137,18 +137,18 @@ pub async fn start(flags: Start, engine: &Engine) -> Result {
         signals: true,
         removed: found["HostConfig"]["AutoRemove"] == true,
     };
-    joined.start(engine).await
+    attachment.start(engine).await
 }
 
-/// Joins one that runs.
+/// Attaches to a running container.
 pub async fn attach(flags: Attach, engine: &Engine) -> Result {
     let found = engine
-        .call(Call::get(&["containers", &flags.container, "json"]))
+        .call(ApiRequest::get(&["containers", &flags.container, "json"]))
         .await?;
     if found["State"]["Running"] != true {
         return Err("You cannot attach to a stopped container, start it first".into());
     }
-    let joined = Joined {
+    let attachment = Attachment {
         id: found["Id"].as_str().unwrap_or(&flags.container),
         tty: found["Config"]["Tty"] == true,
         input: !flags.no_stdin && found["Config"]["OpenStdin"] == true,
@@ -157,59 +157,60 @@ pub async fn attach(flags: Attach, engine: &Engine) -> Result {
         signals: flags.sig_proxy,
         removed: found["HostConfig"]["AutoRemove"] == true,
     };
-    terminal::check(joined.tty, joined.input)?;
-    let connection = joined.connect(engine).await?;
-    // It may have ended meanwhile.
-    let ended = joined.ended("not-running", engine).await?;
-    joined.pass(engine, connection, ended).await
+    terminal::check(attachment.tty, attachment.input)?;
+    let connection = attachment.connect(engine).await?;
+    // The container may have exited in the meantime.
+    let ended = attachment.ended("not-running", engine).await?;
+    attachment.relay(engine, connection, ended).await
 }
 
-/// A container at this program's standard streams.
-struct Joined<'a> {
+/// The settings for attaching a container to the CLI's standard streams.
+struct Attachment<'a> {
     id: &'a str,
     tty: bool,
     input: bool,
-    /// Its standard output, its standard error.
+    /// Whether to attach stdout and stderr.
     output: [bool; 2],
     detach_keys: &'a str,
     signals: bool,
-    /// It is gone when it has ended.
+    /// The container is removed automatically when it exits.
     removed: bool,
 }
 
 type Connection = hyper_util::rt::TokioIo<hyper::upgrade::Upgraded>;
 
-impl Joined<'_> {
+impl Attachment<'_> {
     async fn connect(&self, engine: &Engine) -> Result<Connection> {
         let keys = Some(self.detach_keys).filter(|keys| !keys.is_empty());
-        let attach = Call::post(&["containers", self.id, "attach"])
+        let attach = ApiRequest::post(&["containers", self.id, "attach"])
             .with("stream", "1")
             .flag("stdin", self.input)
             .flag("stdout", self.output[0])
             .flag("stderr", self.output[1])
             .some("detachKeys", keys);
-        engine.take_over(attach, &Value::Null).await
+        engine.hijack(attach, &Value::Null).await
     }
 
-    /// Asks how it ends. The daemon answers at once that it will tell.
-    async fn ended(&self, condition: &str, engine: &Engine) -> Result<Lines> {
-        let wait = Call::post(&["containers", self.id, "wait"]).with("condition", condition);
-        Ok(Lines::of(engine.stream(wait).await?))
+    /// Starts waiting for `condition`. The daemon sends the response headers at once, and the
+    /// exit status later.
+    async fn ended(&self, condition: &str, engine: &Engine) -> Result<JsonLines> {
+        let wait = ApiRequest::post(&["containers", self.id, "wait"]).with("condition", condition);
+        Ok(JsonLines::of(engine.stream(wait).await?))
     }
 
     async fn start(&self, engine: &Engine) -> Result {
-        // Before it starts, so that nothing is missed.
+        // Attach and wait before starting, so that neither output nor the exit is missed.
         let connection = self.connect(engine).await?;
         let condition = if self.removed { "removed" } else { "next-exit" };
         let ended = self.ended(condition, engine).await?;
         engine
-            .call(Call::post(&["containers", self.id, "start"]))
+            .call(ApiRequest::post(&["containers", self.id, "start"]))
             .await?;
-        self.pass(engine, connection, ended).await
+        self.relay(engine, connection, ended).await
     }
 
-    async fn pass(&self, engine: &Engine, connection: Connection, mut ended: Lines) -> Result {
-        let how = How {
+    async fn relay(&self, engine: &Engine, connection: Connection, mut ended: JsonLines) -> Result {
+        let options = SessionOptions {
             tty: self.tty,
             input: self.input,
             detach_keys: self.detach_keys.to_owned(),
@@ -218,30 +219,30 @@ impl Joined<'_> {
                 .to_vec(),
             signals_to: self.signals.then(|| self.id.to_owned()),
         };
-        if session::pass(engine, connection, &how).await? == End::Left {
+        if session::relay(engine, connection, &options).await? == End::Detached {
             return Ok(());
         }
         let end = ended.next().await?.unwrap_or_default();
         if let Some(error) = end["Error"]["Message"].as_str() {
-            return Err(with_code(error.into(), REFUSED));
+            return Err(with_code(error.into(), EXIT_DAEMON_ERROR));
         }
-        exit(end["StatusCode"].as_i64().unwrap_or(i64::from(REFUSED)))
+        exit(end["StatusCode"].as_i64().unwrap_or(i64::from(EXIT_DAEMON_ERROR)))
     }
 }
 
-/// Says why, and ends as a shell does for a command that it cannot run.
+/// Prints a start failure, and maps it to the exit status that a shell would use.
 fn not_started(failure: Failure) -> Failure {
     let text = failure.text().unwrap_or_default();
     let has = |parts: &[&str]| parts.iter().any(|part| text.contains(part));
     let code = match () {
-        () if has(&["executable file not found", "no such file or directory"]) => NO_COMMAND,
-        () if has(&["permission denied", "is a directory"]) => NOT_RUNNABLE,
-        () => REFUSED,
+        () if has(&["executable file not found", "no such file or directory"]) => EXIT_NOT_FOUND,
+        () if has(&["permission denied", "is a directory"]) => EXIT_CANNOT_EXECUTE,
+        () => EXIT_DAEMON_ERROR,
     };
     with_code(failure, code)
 }
 
-/// The same with another exit status.
+/// Prints a failure and replaces its exit status with `code`.
 fn with_code(failure: Failure, code: u8) -> Failure {
     if let Failure::Exit(_) = failure {
         return failure;
@@ -252,8 +253,8 @@ fn with_code(failure: Failure, code: u8) -> Failure {
     Failure::Exit(code)
 }
 
-/// Makes a container, with an image that is fetched if need be. Returns its ID.
-async fn made(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
+/// Creates a container, pulling its image if needed. Returns the container's ID.
+async fn create_container(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
     let image = flags.image.first().map_or("", String::as_str);
     let fetch = async || {
         let fetch = pull::Fetch {
@@ -280,13 +281,13 @@ async fn made(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
         .into());
     }
     let create = async || {
-        let call = Call::post(&["containers", "create"]);
+        let call = ApiRequest::post(&["containers", "create"]);
         let name = Some(flags.name.as_str()).filter(|name| !name.is_empty());
-        engine.tell(call.some("name", name), body).await
+        engine.call_json(call.some("name", name), body).await
     };
-    let made = match create().await {
+    let created = match create().await {
         Err(failure)
-            if failure.is_missing() && says_no_image(&failure) && flags.pull == "missing" =>
+            if failure.is_missing() && is_missing_image(&failure) && flags.pull == "missing" =>
         {
             if !flags.quiet {
                 output::warn(&format!(
@@ -299,13 +300,13 @@ async fn made(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
         }
         other => other?,
     };
-    for warning in made["Warnings"].as_array().into_iter().flatten() {
+    for warning in created["Warnings"].as_array().into_iter().flatten() {
         output::warn(&format!(
             "WARNING: {}",
             warning.as_str().unwrap_or_default()
         ));
     }
-    let id = made["Id"].as_str().unwrap_or_default().to_owned();
+    let id = created["Id"].as_str().unwrap_or_default().to_owned();
     if let Some(file) = file {
         std::fs::write(file, &id)
             .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
@@ -313,7 +314,7 @@ async fn made(flags: &Create, body: &Value, engine: &Engine) -> Result<String> {
     Ok(id)
 }
 
-fn says_no_image(failure: &Failure) -> bool {
+fn is_missing_image(failure: &Failure) -> bool {
     failure
         .text()
         .is_some_and(|text| text.contains("No such image"))
@@ -324,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_cannot_run_ends_as_in_a_shell() {
+    fn start_failures_use_shell_exit_statuses() {
         let code = |text: &str| not_started(Failure::from(text)).code();
         assert_eq!(
             code("exec: \"x\": executable file not found in $PATH: unknown"),

@@ -1,11 +1,11 @@
-//! `swarm stats`: what containers use.
+//! `swarm stats`: resource usage of containers.
 
 use std::io::IsTerminal as _;
 
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
 use crate::output::list::{self, Columns, Format, Row};
@@ -22,7 +22,7 @@ const COLUMNS: Columns = &[
     ("PIDs", "PIDS"),
 ];
 
-/// Display a live stream of resource usage statistics of the containers of this node
+/// Display a live stream of resource usage statistics for containers on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Stats {
     /// Show all containers (default shows just running)
@@ -37,13 +37,13 @@ pub struct Stats {
     /// Format output: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long)]
     format: Option<String>,
-    /// The containers; without any, all that run
+    /// Container names or IDs (default all running containers)
     #[arg(value_name = "CONTAINER")]
     containers: Vec<String>,
 }
 
 impl Stats {
-    /// Shows them, again and again.
+    /// Prints the statistics repeatedly, or once with `--no-stream`.
     pub async fn run(self, engine: &Engine) -> Result {
         let format = Format {
             quiet: false,
@@ -53,7 +53,7 @@ impl Stats {
         loop {
             let names = match self.containers.is_empty() {
                 true => {
-                    let call = Call::get(&["containers", "json"]).flag("all", self.all);
+                    let call = ApiRequest::get(&["containers", "json"]).flag("all", self.all);
                     let found = engine.call(call).await?;
                     let found = found.as_array().into_iter().flatten();
                     found
@@ -62,15 +62,16 @@ impl Stats {
                 }
                 false => self.containers.clone(),
             };
-            // The engine takes a second for each: between two readings.
+            // Each request takes a second, because the daemon takes two samples. Send them in
+            // parallel.
             let readings = names.iter().map(|name| {
-                engine.call(Call::get(&["containers", name, "stats"]).with("stream", "0"))
+                engine.call(ApiRequest::get(&["containers", name, "stats"]).with("stream", "0"))
             });
             let mut rows = Vec::new();
             for reading in join_all(readings).await {
                 match reading {
                     Ok(reading) => rows.push(self.row(&reading)),
-                    // It has gone meanwhile.
+                    // The container was removed in the meantime.
                     Err(failure) if failure.is_missing() && self.containers.is_empty() => {}
                     Err(failure) => return Err(failure),
                 }
@@ -90,13 +91,13 @@ impl Stats {
         }
     }
 
-    /// Until a container starts.
+    /// Waits until a container starts.
     async fn wait_for_one(&self, engine: &Engine) -> Result {
         let filters = r#"{"type":["container"],"event":["start"]}"#;
         let events = engine
-            .stream(Call::get(&["events"]).with("filters", filters))
+            .stream(ApiRequest::get(&["events"]).with("filters", filters))
             .await?;
-        crate::engine::Lines::of(events).next().await?;
+        crate::engine::JsonLines::of(events).next().await?;
         Ok(())
     }
 
@@ -143,7 +144,7 @@ impl Stats {
                     .trim_start_matches('/')
                     .to_owned(),
             ),
-            ("CPUPerc", format!("{:.2}%", processors(one))),
+            ("CPUPerc", format!("{:.2}%", cpu_percent(one))),
             ("MemUsage", format!("{} / {}", binary(used), binary(limit))),
             ("MemPerc", format!("{percent:.2}%")),
             (
@@ -165,7 +166,7 @@ impl Stats {
     }
 }
 
-/// Bytes used without what the kernel can take back, and the limit.
+/// Returns the memory used, excluding reclaimable page cache, and the limit, in bytes.
 fn memory(stats: &Value) -> (f64, f64) {
     let number = |value: &Value| value.as_f64().unwrap_or_default();
     let cache = &stats["stats"]["inactive_file"];
@@ -173,8 +174,8 @@ fn memory(stats: &Value) -> (f64, f64) {
     (used.max(0.0), number(&stats["limit"]))
 }
 
-/// Percent of one processor between the two readings.
-fn processors(one: &Value) -> f64 {
+/// Returns the CPU usage between the two samples, as a percentage of one CPU.
+fn cpu_percent(one: &Value) -> f64 {
     let (now, before) = (&one["cpu_stats"], &one["precpu_stats"]);
     let grown = |read: fn(&Value) -> &Value| {
         read(now).as_f64().unwrap_or_default() - read(before).as_f64().unwrap_or_default()
@@ -194,11 +195,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_between_two_readings() {
+    fn cpu_and_memory_usage_are_computed_from_samples() {
         let cpu = |own: u64, machine: u64| json!({"cpu_usage": {"total_usage": own}, "system_cpu_usage": machine, "online_cpus": 2});
         let one = json!({"cpu_stats": cpu(300, 2000), "precpu_stats": cpu(100, 1000)});
-        assert_eq!(processors(&one), 40.0);
-        assert_eq!(processors(&json!({})), 0.0);
+        assert_eq!(cpu_percent(&one), 40.0);
+        assert_eq!(cpu_percent(&json!({})), 0.0);
         let stats = json!({"usage": 100, "limit": 400, "stats": {"inactive_file": 40}});
         assert_eq!(memory(&stats), (60.0, 400.0));
     }

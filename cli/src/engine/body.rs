@@ -1,4 +1,4 @@
-//! What requests carry, and answers that come piece by piece.
+//! Request bodies and streamed response bodies for the Docker API client.
 
 use std::io;
 
@@ -14,37 +14,37 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::Body;
 use crate::failure::Result;
 
-/// Pieces on their way to the daemon.
+/// Number of chunks buffered between the connection and a blocking thread.
 const QUEUE: usize = 4;
-/// Longest line of progress that is taken.
+/// Maximum length of one line of a JSON stream, in bytes.
 const LINE_MAX: usize = 1 << 20;
 
-/// Nothing.
+/// Returns an empty body.
 pub fn empty() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Text that is all there.
+/// Returns a body that consists of `text`.
 pub fn whole(text: String) -> Body {
     let text = Full::new(Bytes::from(text));
     text.map_err(|never| match never {}).boxed_unsync()
 }
 
-/// Bytes that `write` makes, on a thread of its own. An error of it ends the request.
+/// Streams the bytes that `write` produces on a blocking thread. An error aborts the request.
 pub fn upload(
     write: impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + 'static,
 ) -> (Body, tokio::task::JoinHandle<io::Result<()>>) {
-    let (pieces, queue) = mpsc::channel(QUEUE);
+    let (chunks, queue) = mpsc::channel(QUEUE);
     let writing = tokio::task::spawn_blocking(move || {
-        let mut sender = io::BufWriter::with_capacity(64 << 10, Sender(pieces.clone()));
+        let mut sender = io::BufWriter::with_capacity(64 << 10, Sender(chunks.clone()));
         let written = write(&mut sender).and_then(|()| io::Write::flush(&mut sender));
         if let Err(error) = &written {
-            let told = io::Error::new(error.kind(), error.to_string());
-            let _ = pieces.blocking_send(Err(told));
+            let copy = io::Error::new(error.kind(), error.to_string());
+            let _ = chunks.blocking_send(Err(copy));
         }
         written
     });
-    let frames = ReceiverStream::new(queue).map(|piece: io::Result<Bytes>| piece.map(Frame::data));
+    let frames = ReceiverStream::new(queue).map(|chunk: io::Result<Bytes>| chunk.map(Frame::data));
     (StreamBody::new(frames).boxed_unsync(), writing)
 }
 
@@ -62,22 +62,22 @@ impl io::Write for Sender {
     }
 }
 
-/// An answer piece by piece, for a thread that reads it.
-pub struct Pieces {
+/// Adapts a response body to `io::Read`, for use on a blocking thread.
+pub struct BodyReader {
     queue: mpsc::Receiver<io::Result<Bytes>>,
     now: Bytes,
 }
 
-impl Pieces {
-    /// Starts to read the answer.
-    pub fn of(answer: Response<Incoming>) -> Self {
-        let (pieces, queue) = mpsc::channel(QUEUE);
+impl BodyReader {
+    /// Starts reading the response in the background.
+    pub fn of(response: Response<Incoming>) -> Self {
+        let (chunks, queue) = mpsc::channel(QUEUE);
         tokio::spawn(async move {
-            let mut body = answer.into_body();
+            let mut body = response.into_body();
             while let Some(frame) = body.frame().await {
-                let piece = frame.map(|frame| frame.into_data().unwrap_or_default());
-                let failed = piece.is_err();
-                let sent = pieces.send(piece.map_err(io::Error::other)).await;
+                let chunk = frame.map(|frame| frame.into_data().unwrap_or_default());
+                let failed = chunk.is_err();
+                let sent = chunks.send(chunk.map_err(io::Error::other)).await;
                 if failed || sent.is_err() {
                     return;
                 }
@@ -90,11 +90,11 @@ impl Pieces {
     }
 }
 
-impl io::Read for Pieces {
+impl io::Read for BodyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.now.is_empty() {
             match self.queue.blocking_recv() {
-                Some(piece) => self.now = piece?,
+                Some(chunk) => self.now = chunk?,
                 None => return Ok(0),
             }
         }
@@ -104,22 +104,22 @@ impl io::Read for Pieces {
     }
 }
 
-/// Values of JSON, each on a line.
-pub struct Lines {
+/// A reader for a response of newline-delimited JSON.
+pub struct JsonLines {
     body: Incoming,
     read: BytesMut,
 }
 
-impl Lines {
-    /// Those of an answer.
-    pub fn of(answer: Response<Incoming>) -> Self {
+impl JsonLines {
+    /// Wraps the body of a response.
+    pub fn of(response: Response<Incoming>) -> Self {
         Self {
-            body: answer.into_body(),
+            body: response.into_body(),
             read: BytesMut::new(),
         }
     }
 
-    /// The next one; `None` at the end.
+    /// Returns the next value; `None` at the end of the response.
     pub async fn next(&mut self) -> Result<Option<Value>> {
         loop {
             if let Some(end) = self.read.iter().position(|byte| *byte == b'\n') {
@@ -130,10 +130,10 @@ impl Lines {
                 let value = serde_json::from_slice(&line);
                 return value
                     .map(Some)
-                    .map_err(|error| format!("swarmd's answer makes no sense: {error}").into());
+                    .map_err(|error| format!("invalid JSON in the response from swarmd: {error}").into());
             }
             if self.read.len() > LINE_MAX {
-                return Err("swarmd's answer has a line without an end".into());
+                return Err("a line in the response from swarmd is too long".into());
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => {
@@ -141,7 +141,7 @@ impl Lines {
                     self.read.extend_from_slice(&data);
                 }
                 Some(Err(error)) => {
-                    return Err(format!("swarmd's answer breaks off: {error}").into());
+                    return Err(format!("cannot read the response from swarmd: {error}").into());
                 }
                 None if self.read.is_empty() => return Ok(None),
                 None => self.read.extend_from_slice(b"\n"),

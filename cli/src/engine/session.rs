@@ -1,5 +1,5 @@
-//! A process in a container at this program's standard streams: what is typed, what it says, its terminal's size,
-//! signals, and the keys with which a person leaves it.
+//! An attach or exec session: relays input, output, terminal size and signals between the CLI and
+//! a process in a container, and detects the detach keys.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -10,48 +10,48 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{Call, Engine};
+use super::{ApiRequest, Engine};
 use crate::failure::{Failure, Result};
-use crate::terminal::{self, Piece, Raw, Writer};
+use crate::terminal::{self, Chunk, Raw, Writer};
 
-/// What passes between the process and this program.
+/// The settings of a session.
 #[derive(Clone, Debug, Default)]
-pub struct How {
-    /// The process has a terminal: its output is one stream.
+pub struct SessionOptions {
+    /// The process has a TTY, so its output is a single unframed stream.
     pub tty: bool,
-    /// It gets this program's input.
+    /// Forward standard input to the process.
     pub input: bool,
-    /// Keys with which a person leaves; empty = Ctrl-P, Ctrl-Q.
+    /// The detach key sequence; empty for Ctrl-P, Ctrl-Q.
     pub detach_keys: String,
-    /// Where the size of its terminal is told, as the parts of a path.
+    /// The path segments of the API endpoint that resizes the TTY.
     pub resize: Vec<String>,
-    /// The container that gets the signals that this program gets.
+    /// The container to forward signals to, if any.
     pub signals_to: Option<String>,
 }
 
-/// Why there is no more to pass on.
+/// The reason that a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The process writes no more.
-    Silent,
-    /// The person has left; the process goes on.
-    Left,
+    /// The output stream was closed.
+    Closed,
+    /// The user detached; the process keeps running.
+    Detached,
 }
 
 type Connection = TokioIo<Upgraded>;
 
-/// Passes on both ways.
-pub async fn pass(engine: &Engine, connection: Connection, how: &How) -> Result<End> {
+/// Relays data in both directions until the output ends.
+pub async fn relay(engine: &Engine, connection: Connection, options: &SessionOptions) -> Result<End> {
     let (reader, sender) = tokio::io::split(connection);
-    let terminal = how.tty && how.input;
-    // From here on, so that Ctrl-C ends a wait for the beginning.
+    let terminal = options.tty && options.input;
+    // Enter raw mode only now, so that Ctrl-C can still interrupt the connection setup.
     let raw = terminal.then(Raw::enter).flatten();
-    let mut signals = Signals::watch(how, raw.is_some())?;
-    let mut resized = signal(SignalKind::window_change()).map_err(unwatched)?;
+    let mut signals = Signals::watch(options, raw.is_some())?;
+    let mut resized = signal(SignalKind::window_change()).map_err(signal_error)?;
     let left = Cell::new(false);
-    let mut typing = pin!(pass_input(sender, how, &left));
-    let mut showing = pin!(show(reader, how.tty));
-    resize(engine, how).await;
+    let mut typing = pin!(forward_input(sender, options, &left));
+    let mut showing = pin!(show(reader, options.tty));
+    resize(engine, options).await;
     loop {
         tokio::select! {
             shown = &mut showing => {
@@ -59,11 +59,11 @@ pub async fn pass(engine: &Engine, connection: Connection, how: &How) -> Result<
                 break;
             }
             never = &mut typing => match never {},
-            Some(()) = resized.recv(), if how.tty => resize(engine, how).await,
-            name = signals.next() => match &how.signals_to {
+            Some(()) = resized.recv(), if options.tty => resize(engine, options).await,
+            name = signals.next() => match &options.signals_to {
                 Some(container) if raw.is_none() => {
-                    let kill = Call::post(&["containers", container, "kill"]).with("signal", name.0);
-                    // It may have ended by itself.
+                    let kill = ApiRequest::post(&["containers", container, "kill"]).with("signal", name.0);
+                    // The container may already have exited.
                     let _ = engine.call(kill).await;
                 }
                 _ => return Err(Failure::Exit(128 + name.1)),
@@ -71,42 +71,42 @@ pub async fn pass(engine: &Engine, connection: Connection, how: &How) -> Result<
         }
     }
     Ok(match left.get() {
-        true => End::Left,
-        false => End::Silent,
+        true => End::Detached,
+        false => End::Closed,
     })
 }
 
-async fn resize(engine: &Engine, how: &How) {
-    if how.tty
-        && !how.resize.is_empty()
+async fn resize(engine: &Engine, options: &SessionOptions) {
+    if options.tty
+        && !options.resize.is_empty()
         && let Some((rows, columns)) = terminal::size()
     {
-        let path: Vec<&str> = how.resize.iter().map(String::as_str).collect();
-        let call = Call::post(&path)
+        let path: Vec<&str> = options.resize.iter().map(String::as_str).collect();
+        let call = ApiRequest::post(&path)
             .with("h", &rows.to_string())
             .with("w", &columns.to_string());
-        // A process that has just ended has no terminal.
+        // Fails if the process has just exited.
         let _ = engine.call(call).await;
     }
 }
 
-/// Ends never: the end of the input is not that of the output.
-async fn pass_input(
+/// Forwards standard input. Never returns, because output may continue after the input ends.
+async fn forward_input(
     mut sender: WriteHalf<Connection>,
-    how: &How,
+    options: &SessionOptions,
     left: &Cell<bool>,
 ) -> std::convert::Infallible {
-    if how.input {
+    if options.input {
         let mut typed = terminal::input();
-        let mut keys = Keys::of(match how.tty {
-            true => &how.detach_keys,
+        let mut keys = DetachKeys::of(match options.tty {
+            true => &options.detach_keys,
             false => "none",
         });
-        while let Some(piece) = typed.recv().await {
-            if keys.are_in(&piece) {
+        while let Some(chunk) = typed.recv().await {
+            if keys.detect(&chunk) {
                 left.set(true);
             }
-            if sender.write_all(&piece).await.is_err() || sender.flush().await.is_err() {
+            if sender.write_all(&chunk).await.is_err() || sender.flush().await.is_err() {
                 break;
             }
         }
@@ -123,21 +123,21 @@ async fn show(mut reader: ReadHalf<Connection>, tty: bool) -> Result {
             read = reader.read_buf(&mut frames.read) => read,
             failure = writer.failed() => return Err(failure),
         };
-        // A connection that is lost is the end of the output: how the process is tells the daemon.
+        // Treat a lost connection as the end of output; the caller then queries the exit status.
         if matches!(read, Ok(0) | Err(_)) {
             return writer.finish().await;
         }
-        while let Some(piece) = frames.next() {
-            if !writer.put(piece).await {
+        while let Some(chunk) = frames.next() {
+            if !writer.put(chunk).await {
                 return Err(writer.failed().await);
             }
         }
     }
 }
 
-/// Takes output out of its frames: eight bytes before each piece say its stream and length.
+/// Demultiplexes Docker's output stream, where an 8-byte header gives each frame's stream and size.
 pub struct Frames {
-    /// What has come, and is not taken yet.
+    /// Bytes received but not yet decoded.
     pub read: BytesMut,
     framed: bool,
     stderr: bool,
@@ -145,7 +145,7 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Without frames, everything is standard output.
+    /// Creates a decoder. If `framed` is false, all bytes are standard output.
     pub fn new(framed: bool) -> Self {
         Self {
             read: BytesMut::with_capacity(64 << 10),
@@ -155,16 +155,16 @@ impl Frames {
         }
     }
 
-    /// The last piece was the end of its frame, or there are no frames.
-    pub fn is_between(&self) -> bool {
+    /// Returns whether the last chunk completed its frame. Always true without framing.
+    pub fn at_frame_boundary(&self) -> bool {
         self.left == 0
     }
 
-    /// The next piece, as much of it as is there.
-    pub fn next(&mut self) -> Option<Piece> {
+    /// Returns the next chunk, which may be only part of a frame.
+    pub fn next(&mut self) -> Option<Chunk> {
         if !self.framed {
             let data = self.read.split().freeze();
-            return (!data.is_empty()).then_some(Piece {
+            return (!data.is_empty()).then_some(Chunk {
                 stderr: false,
                 data,
             });
@@ -182,20 +182,20 @@ impl Frames {
             return None;
         }
         self.left -= length;
-        Some(Piece {
+        Some(Chunk {
             stderr: self.stderr,
             data: self.read.split_to(length).freeze(),
         })
     }
 }
 
-/// Sees the keys with which a person leaves. The daemon looks for them too, and ends the stream.
-struct Keys {
+/// Detects the detach key sequence. The daemon detects it too, and closes the stream.
+struct DetachKeys {
     keys: Vec<u8>,
     seen: usize,
 }
 
-impl Keys {
+impl DetachKeys {
     fn of(text: &str) -> Self {
         let text = if text.is_empty() {
             "ctrl-p,ctrl-q"
@@ -207,7 +207,7 @@ impl Keys {
             (_, Some(letter)) => Some(letter.as_bytes().first()?.to_ascii_uppercase() & 0x1f),
             _ => None,
         };
-        // What makes no sense is refused by the daemon.
+        // The daemon rejects an invalid sequence.
         let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
         Self {
             keys: keys.unwrap_or_default(),
@@ -215,7 +215,7 @@ impl Keys {
         }
     }
 
-    fn are_in(&mut self, typed: &[u8]) -> bool {
+    fn detect(&mut self, typed: &[u8]) -> bool {
         for byte in typed {
             let Some(next) = self.keys.get(self.seen) else {
                 return false;
@@ -233,11 +233,11 @@ impl Keys {
     }
 }
 
-/// The signals that are passed on, or that end this program with its terminal as it was.
+/// The signals that the CLI catches, either to forward them or to restore the terminal on exit.
 struct Signals(Vec<(Signal, (&'static str, u8))>);
 
 impl Signals {
-    fn watch(how: &How, raw: bool) -> Result<Self> {
+    fn watch(options: &SessionOptions, raw: bool) -> Result<Self> {
         let ending = [
             (SignalKind::terminate(), ("TERM", 15)),
             (SignalKind::hangup(), ("HUP", 1)),
@@ -249,12 +249,12 @@ impl Signals {
             (SignalKind::user_defined2(), ("USR2", 12)),
             (SignalKind::alarm(), ("ALRM", 14)),
         ];
-        let proxied = how.signals_to.is_some() && !raw;
+        let proxied = options.signals_to.is_some() && !raw;
         let wanted = ending.into_iter().filter(|_| raw || proxied);
         let wanted = wanted.chain(others.into_iter().filter(|_| proxied));
         let watched = wanted.map(|(kind, name)| Ok((signal(kind)?, name)));
         let watched: std::io::Result<Vec<_>> = watched.collect();
-        watched.map(Self).map_err(unwatched)
+        watched.map(Self).map_err(signal_error)
     }
 
     async fn next(&mut self) -> (&'static str, u8) {
@@ -270,7 +270,7 @@ impl Signals {
     }
 }
 
-fn unwatched(error: std::io::Error) -> Failure {
+fn signal_error(error: std::io::Error) -> Failure {
     format!("cannot watch for signals: {error}").into()
 }
 
@@ -279,16 +279,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_apart_however_they_come() {
+    fn frames_are_decoded_at_any_read_size() {
         let sent = b"\x01\0\0\0\0\0\0\x03abc\x02\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\x02de";
         for step in 1..sent.len() {
             let mut frames = Frames::new(true);
             let (mut out, mut err) = (Vec::new(), Vec::new());
             for bytes in sent.chunks(step) {
                 frames.read.extend_from_slice(bytes);
-                while let Some(piece) = frames.next() {
-                    let stream = if piece.stderr { &mut err } else { &mut out };
-                    stream.extend_from_slice(&piece.data);
+                while let Some(chunk) = frames.next() {
+                    let stream = if chunk.stderr { &mut err } else { &mut out };
+                    stream.extend_from_slice(&chunk.data);
                 }
             }
             assert_eq!((&out[..], &err[..]), (&b"abc"[..], &b"de"[..]), "{step}");
@@ -296,13 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn a_person_leaves_with_the_keys_also_one_by_one() {
-        let mut keys = Keys::of("");
-        assert!(!keys.are_in(b"a\x10"));
-        assert!(keys.are_in(b"\x11"));
-        assert!(!keys.are_in(b"\x10x\x11"));
-        assert!(keys.are_in(b"\x10\x10\x11"));
-        assert!(Keys::of("ctrl-a,d").are_in(b"x\x01d"));
-        assert!(!Keys::of("none").are_in(b"\x10\x11none"));
+    fn detach_keys_are_detected_across_reads() {
+        let mut keys = DetachKeys::of("");
+        assert!(!keys.detect(b"a\x10"));
+        assert!(keys.detect(b"\x11"));
+        assert!(!keys.detect(b"\x10x\x11"));
+        assert!(keys.detect(b"\x10\x10\x11"));
+        assert!(DetachKeys::of("ctrl-a,d").detect(b"x\x01d"));
+        assert!(!DetachKeys::of("none").detect(b"\x10\x11none"));
     }
 }

@@ -1,4 +1,4 @@
-//! Which swarmd is spoken to: this machine's, or one elsewhere with a person's certificate.
+//! Selects the swarmd to connect to: the local one, or a remote one with a client certificate.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio_util::either::Either;
 
 use crate::failure::{Failure, Result};
 
-/// Of Docker's API over TLS.
+/// The default port of the Docker API over TLS.
 const PORT: u16 = 2376;
 const CONNECT_MAX: Duration = Duration::from_secs(15);
 
@@ -22,7 +22,7 @@ type Any = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
-    /// The socket of swarmd
+    /// Path to the swarmd socket
     #[arg(
         long,
         global = true,
@@ -30,40 +30,41 @@ pub struct Target {
         default_value = "/run/swarm/swarm.sock"
     )]
     pub socket: PathBuf,
-    /// A node with docker-listen to speak to instead ("tcp://HOST:2376")
+    /// Remote node to connect to ("tcp://HOST:2376"); it must have docker-listen set
     #[arg(short = 'H', long, env = "SWARM_HOST")]
     pub host: Option<String>,
-    /// With --host: a directory that `swarm cert create` has made (default: $DOCKER_CERT_PATH)
+    /// Directory with the client certificate for --host, from `swarm cert create`
+    /// (default $DOCKER_CERT_PATH)
     #[arg(long, env = "SWARM_CERT_PATH")]
     pub cert_path: Option<PathBuf>,
 }
 
 impl Target {
-    /// The node elsewhere, if one is named.
+    /// Returns the address of the remote node, if one is given.
     pub fn remote(&self) -> Option<&str> {
         self.host.as_deref().filter(|host| !host.is_empty())
     }
 
-    /// Where this machine has Docker's API.
+    /// Returns the path of the local Docker API socket.
     pub(super) fn docker_socket(&self) -> PathBuf {
         self.socket.with_file_name("docker.sock")
     }
 
-    /// A connection to Docker's API.
+    /// Opens a connection to the Docker API.
     pub(super) async fn connect(&self) -> Result<Either<UnixStream, TlsStream<TcpStream>>> {
         let Some(host) = self.remote() else {
             let socket = self.docker_socket();
             return UnixStream::connect(&socket)
                 .await
                 .map(Either::Left)
-                .map_err(|error| Failure::unreached(&socket, &error));
+                .map_err(|error| Failure::connect_failed(&socket, &error));
         };
         let dir = self
             .cert_path
             .clone()
             .or_else(|| std::env::var_os("DOCKER_CERT_PATH").map(PathBuf::from));
         let dir =
-            dir.ok_or("--host needs --cert-path: a directory that `swarm cert create` has made")?;
+            dir.ok_or("--host requires --cert-path, a directory written by `swarm cert create`")?;
         let config = tls(&dir).map_err(|error| {
             format!(
                 "cannot use ca.pem, cert.pem and key.pem in {}: {error}",
@@ -72,10 +73,10 @@ impl Target {
         })?;
         let opened = tokio::time::timeout(CONNECT_MAX, open(host, config))
             .await
-            .unwrap_or_else(|_| Err("no answer".into()));
+            .unwrap_or_else(|_| Err("connection timed out".into()));
         opened.map(Either::Right).map_err(|error| {
             format!(
-                "Cannot connect to the swarm daemon at {host}: {error}. Has it docker-listen in \
+                "Cannot connect to the swarm daemon at {host}: {error}. Is docker-listen set in \
                  its settings?"
             )
             .into()
@@ -102,7 +103,7 @@ async fn open(host: &str, config: ClientConfig) -> std::result::Result<TlsStream
     let uri: http::Uri = host.parse()?;
     let name = uri
         .host()
-        .ok_or("it names no host")?
+        .ok_or("the address has no host name")?
         .trim_matches(['[', ']'])
         .to_owned();
     let stream = TcpStream::connect((name.as_str(), uri.port_u16().unwrap_or(PORT))).await?;

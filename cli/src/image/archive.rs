@@ -1,10 +1,10 @@
-//! `swarm load` and `save`: images in archives.
+//! `swarm load` and `swarm save`: import and export images as tar archives.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 
 use super::pull::Progress;
-use crate::engine::{Call, Engine, Lines, Pieces, upload};
+use crate::engine::{ApiRequest, Engine, JsonLines, BodyReader, upload};
 use crate::failure::{Failure, Result};
 
 /// Load an image from a tar archive or STDIN
@@ -24,13 +24,13 @@ pub struct Save {
     /// Write to a file, instead of STDOUT
     #[arg(short, long)]
     output: Option<String>,
-    /// The images
+    /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
 
 impl Load {
-    /// Loads them.
+    /// Uploads the archive and prints the progress.
     pub async fn run(self, engine: &Engine) -> Result {
         let mut source: Box<dyn io::Read + Send> = match &self.input {
             Some(path) => {
@@ -42,8 +42,8 @@ impl Load {
             None => Box::new(io::stdin()),
         };
         let (body, _) = upload(move |out| io::copy(&mut source, out).map(drop));
-        let call = Call::post(&["images", "load"]).flag("quiet", self.quiet);
-        let mut steps = Lines::of(engine.send_bytes(call, body).await?);
+        let call = ApiRequest::post(&["images", "load"]).flag("quiet", self.quiet);
+        let mut steps = JsonLines::of(engine.send_bytes(call, body).await?);
         let mut progress = Progress::new(self.quiet, false);
         while let Some(step) = steps.next().await? {
             progress.show(&step)?;
@@ -53,7 +53,7 @@ impl Load {
 }
 
 impl Save {
-    /// Writes them.
+    /// Writes the archive to a file or to standard output.
     pub async fn run(self, engine: &Engine) -> Result {
         if self.output.is_none() && io::stdout().is_terminal() {
             return Err(
@@ -61,22 +61,22 @@ impl Save {
             );
         }
         let names = self.images.iter();
-        let call = names.fold(Call::get(&["images", "get"]), |call, name| {
+        let call = names.fold(ApiRequest::get(&["images", "get"]), |call, name| {
             call.with("names", name)
         });
-        let mut pieces = Pieces::of(engine.stream(call).await?);
+        let mut reader = BodyReader::of(engine.stream(call).await?);
         let output = self.output.clone();
         let written = tokio::task::spawn_blocking(move || match output {
-            None => io::copy(&mut pieces, &mut io::stdout().lock()).map(drop),
+            None => io::copy(&mut reader, &mut io::stdout().lock()).map(drop),
             Some(path) => {
-                // Whole, or not at all.
+                // Write atomically, through a temporary file.
                 let path = std::path::Path::new(&path);
                 let parent = path
                     .parent()
                     .filter(|parent| !parent.as_os_str().is_empty());
                 let parent = parent.unwrap_or(std::path::Path::new("."));
                 let mut file = tempfile::NamedTempFile::new_in(parent)?;
-                io::copy(&mut pieces, &mut file)?;
+                io::copy(&mut reader, &mut file)?;
                 file.persist(path)?;
                 Ok(())
             }
@@ -85,7 +85,7 @@ impl Save {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => Err(Failure::Exit(0)),
             Ok(Err(error)) => Err(format!("cannot write the archive: {error}").into()),
-            Err(error) => Err(format!("ended abnormally: {error}").into()),
+            Err(error) => Err(format!("the thread that writes the archive failed: {error}").into()),
         }
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::pull::split;
 use crate::container::filters;
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output::human;
 use crate::output::list::{self, Columns, Format, Row};
@@ -28,13 +28,13 @@ const WITH_DIGESTS: Columns = &[
     ("Size", "SIZE"),
 ];
 
-/// What there is none of.
+/// The placeholder for a missing repository, tag or digest.
 const NONE: &str = "<none>";
 
-/// List the images of this node
+/// List images on this node
 #[derive(clap::Args, Clone, Debug)]
 pub struct Images {
-    /// Show all images (default hides intermediate images; there are none)
+    /// Show all images (accepted for compatibility; there are no intermediate images)
     #[arg(short, long)]
     all: bool,
     /// Show digests
@@ -48,12 +48,12 @@ pub struct Images {
     no_trunc: bool,
     #[command(flatten)]
     format: Format,
-    /// A name, or a pattern of names
+    /// Only show images that match this name or pattern
     repository: Option<String>,
 }
 
 impl Images {
-    /// Shows them.
+    /// Prints the list of images.
     pub async fn run(self, engine: &Engine) -> Result {
         let mut given = self.filter.clone();
         given.extend(
@@ -61,7 +61,7 @@ impl Images {
                 .iter()
                 .map(|name| format!("reference={name}")),
         );
-        let call = Call::get(&["images", "json"])
+        let call = ApiRequest::get(&["images", "json"])
             .flag("all", self.all)
             .some("filters", filters(&given)?.as_deref());
         let found = engine.call(call).await?;
@@ -72,7 +72,7 @@ impl Images {
         list::show(&self.format, columns, &rows)
     }
 
-    /// A row for each name.
+    /// Returns one row for each tag of an image.
     fn rows(&self, image: &Value) -> Vec<Row> {
         let id = image["Id"].as_str().unwrap_or_default();
         let short = id.trim_start_matches("sha256:").get(..12).unwrap_or(id);

@@ -1,4 +1,4 @@
-//! `swarm pull`, also before `run`: how far each layer is.
+//! `swarm pull`, also used by `run`: pulls an image and shows the progress of each layer.
 
 use std::io::IsTerminal as _;
 
@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use swarm_proto::image::ImageRef;
 
 use crate::auth;
-use crate::engine::{Call, Engine, Lines};
+use crate::engine::{ApiRequest, Engine, JsonLines};
 use crate::failure::Result;
 use crate::output;
 use crate::output::human::show_decimal;
 
-/// Characters of a whole bar.
+/// Width of a progress bar, in characters.
 const BAR: usize = 50;
 
 /// Download an image from a registry to this node
@@ -25,12 +25,12 @@ pub struct Pull {
     /// Suppress verbose output
     #[arg(short, long)]
     quiet: bool,
-    /// The image: "nginx" is docker.io/library/nginx:latest
+    /// Image reference ("nginx" means docker.io/library/nginx:latest)
     image: String,
 }
 
 impl Pull {
-    /// Fetches it.
+    /// Pulls the image and prints its full reference.
     pub async fn run(self, engine: &Engine) -> Result {
         if !self.quiet && tagged(&self.image) != self.image {
             output::line("Using default tag: latest")?;
@@ -46,7 +46,7 @@ impl Pull {
     }
 }
 
-/// Name and tag of an image; a colon before a slash is a port.
+/// Splits a reference into name and tag. A colon before a slash introduces a port, not a tag.
 pub fn split(image: &str) -> (&str, Option<&str>) {
     match image.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') && !image.contains('@') => (name, Some(tag)),
@@ -54,7 +54,7 @@ pub fn split(image: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// With "latest", if it has neither tag nor digest.
+/// Appends ":latest" to a reference that has neither tag nor digest.
 pub fn tagged(image: &str) -> String {
     match image.contains('@') || split(image).1.is_some() {
         true => image.to_owned(),
@@ -62,7 +62,7 @@ pub fn tagged(image: &str) -> String {
     }
 }
 
-/// With its registry: "docker.io/library/nginx:latest".
+/// Returns the fully qualified reference, e.g. "docker.io/library/nginx:latest".
 fn full(image: &str) -> String {
     match ImageRef::parse(image) {
         Ok(image) => image.whole(),
@@ -70,20 +70,20 @@ fn full(image: &str) -> String {
     }
 }
 
-/// An image to be had from its registry.
+/// The parameters of an image pull.
 pub struct Fetch<'a> {
-    /// Its name, as short as people write it.
+    /// The image reference as the user gave it.
     pub image: &'a str,
-    /// Empty: this machine's.
+    /// The platform; empty for the node's own.
     pub platform: &'a str,
-    /// Without progress.
+    /// Suppress progress output.
     pub quiet: bool,
-    /// Where progress is shown.
+    /// Print progress to standard error instead of standard output.
     pub to_stderr: bool,
 }
 
 impl Fetch<'_> {
-    /// Fetches it, and shows how far it is.
+    /// Pulls the image and prints the progress.
     pub async fn run(&self, engine: &Engine) -> Result {
         let tagged = tagged(self.image);
         let (name, tag) = match tagged.split_once('@') {
@@ -91,7 +91,7 @@ impl Fetch<'_> {
             None => split(&tagged),
         };
         let platform = Some(self.platform).filter(|platform| !platform.is_empty());
-        let mut call = Call::post(&["images", "create"])
+        let mut call = ApiRequest::post(&["images", "create"])
             .with("fromImage", name)
             .some("tag", tag)
             .some("platform", platform);
@@ -103,7 +103,7 @@ impl Fetch<'_> {
             });
             call = call.header("x-registry-auth", URL_SAFE.encode(auth.to_string()));
         }
-        let mut steps = Lines::of(engine.stream(call).await?);
+        let mut steps = JsonLines::of(engine.stream(call).await?);
         let mut progress = Progress::new(self.quiet, self.to_stderr);
         while let Some(step) = steps.next().await? {
             progress.show(&step)?;
@@ -112,17 +112,18 @@ impl Fetch<'_> {
     }
 }
 
-/// Lines that change in place on a terminal, and are told once elsewhere.
+/// The progress display. A terminal gets one line per layer, updated in place; other output gets
+/// one line per status change.
 pub struct Progress {
     quiet: bool,
     to_stderr: bool,
     terminal: bool,
-    /// The layers, in the order of their lines.
+    /// Layer IDs, in the order of their lines.
     lines: Vec<String>,
 }
 
 impl Progress {
-    /// Nothing is shown yet.
+    /// Creates an empty display.
     pub fn new(quiet: bool, to_stderr: bool) -> Self {
         let terminal = match to_stderr {
             true => std::io::stderr().is_terminal(),
@@ -136,7 +137,7 @@ impl Progress {
         }
     }
 
-    /// Shows a step of the engine's.
+    /// Prints one progress message from the daemon. Fails if the message reports an error.
     pub fn show(&mut self, step: &Value) -> Result {
         if let Some(error) = step["error"].as_str() {
             return Err(format!("Error response from daemon: {error}").into());
@@ -162,14 +163,14 @@ impl Progress {
         }
         let status = step["status"].as_str().unwrap_or_default();
         let Some(id) = step["id"].as_str() else {
-            // What follows stands below.
+            // Later layer lines start below this line.
             self.lines.clear();
             return Some(one_line(status));
         };
         let detail = &step["progressDetail"];
         let done = detail["current"].as_u64();
         if !self.terminal {
-            // How far it is changes too often.
+            // Skip byte counts, which change too often.
             return done.is_none().then(|| one_line(&format!("{id}: {status}")));
         }
         let bar = done.map(|done| bar(done, detail["total"].as_u64().unwrap_or_default()));
@@ -180,15 +181,15 @@ impl Progress {
                 self.lines.push(id.to_owned());
                 Some(one_line(line))
             }
-            Some(place) => {
-                let up = self.lines.len() - place;
+            Some(position) => {
+                let up = self.lines.len() - position;
                 Some(output::Text::overwrite(up, line))
             }
         }
     }
 }
 
-/// "[=====>     ]  1.2MB/12MB"
+/// Formats a progress bar, e.g. "[=====>     ]  1.2MB/12MB".
 fn bar(done: u64, all: u64) -> String {
     let shown = |bytes: u64| show_decimal(i64::try_from(bytes).unwrap_or(i64::MAX));
     if all == 0 {
@@ -210,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_whole_with_registry_and_tag() {
+    fn references_are_completed_with_registry_and_tag() {
         assert_eq!(full("nginx"), "docker.io/library/nginx:latest");
         assert_eq!(tagged("a.b:5000/c"), "a.b:5000/c:latest");
         assert_eq!(tagged("c@sha256:ab"), "c@sha256:ab");

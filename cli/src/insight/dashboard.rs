@@ -6,23 +6,23 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// Serve a web page of the swarm from this manager, and print a link that logs in once
+/// Serve the web dashboard from this manager and print a one-time login link
 #[derive(clap::Args, Debug)]
 pub struct Dashboard {
-    /// Where it is served (default where it is now, or else 0.0.0.0:2378)
+    /// Listen address (default: the current address, or 0.0.0.0:2378)
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<String>,
-    /// Serve it no longer; whoever is logged in is logged out
+    /// Stop the dashboard and end all its sessions
     #[arg(long)]
     off: bool,
 }
 
-/// Prints the link, and what the browser will say of the certificate.
+/// Starts the dashboard and prints the login link and certificate fingerprint, or stops it.
 pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
     let mut local = daemon.local();
     if flags.off {
         local.close_dashboard(CloseDashboardRequest {}).await?;
-        return output::line("The page is not served any more.");
+        return output::line("Dashboard stopped.");
     }
     let request = OpenDashboardRequest {
         listen_addr: flags.listen.unwrap_or_default(),
@@ -31,7 +31,7 @@ pub async fn run(flags: Dashboard, daemon: &Daemon) -> Result {
     output::lines([
         opened.url.as_str(),
         "",
-        "It logs in once, within ten minutes. Your browser may not know the certificate; its SHA-256 fingerprint is",
+        "The link is valid for one login within ten minutes. Your browser may not trust the certificate; its SHA-256 fingerprint is",
         &opened.fingerprint,
     ])
 }

@@ -11,27 +11,28 @@ use crate::output::difference::differences;
 use crate::output::human::{now, parse_time};
 use crate::output::{self, Text};
 
-/// Inspect changes to the files of a container of this node; or, with --from, to everything in the swarm
+/// Inspect changes to a container's filesystem or, with --from, to the objects of the swarm
 #[derive(clap::Args, Debug)]
 pub struct Diff {
-    /// What has changed in the swarm since a time (e.g. "03:10", "2026-01-02T13:23:37Z") or for so long (e.g. "42m")
+    /// Show changes to the swarm since a timestamp (e.g. "03:10", "2026-01-02T13:23:37Z") or
+    /// relative (e.g. "42m")
     #[arg(long, conflicts_with = "container")]
     from: Option<String>,
-    /// Until when; now if it is not given
+    /// Show changes until a timestamp (default now)
     #[arg(long, requires = "from")]
     to: Option<String>,
-    /// Only objects of this kind; nothing = all but tasks
+    /// Only show objects of this type (default all except tasks)
     #[arg(long = "type", requires = "from")]
     kinds: Vec<String>,
-    /// The container
+    /// Name or ID of a container on this node
     #[arg(required_unless_present = "from")]
     container: Option<String>,
 }
 
-/// What changes by itself all the time.
-const LEFT_OUT: [&str; 4] = ["Version", "UpdatedAt", "CreatedAt", "PreviousSpec"];
+/// Bookkeeping fields that are excluded from the comparison.
+const IGNORED_FIELDS: [&str; 4] = ["Version", "UpdatedAt", "CreatedAt", "PreviousSpec"];
 
-/// Prints each object that came, went or changed, and how.
+/// Prints each object that was created, removed or changed, with its changed fields.
 pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
     if let Some(container) = &flags.container {
         return changes(container, &daemon.engine()).await;
@@ -56,7 +57,7 @@ pub async fn run(flags: Diff, daemon: &Daemon) -> Result {
     Ok(())
 }
 
-/// "service web"
+/// Returns an object's kind and name, e.g. "service web".
 fn title(object: &Object) -> String {
     let name = match &object.object {
         Some(object::Object::Service(service)) => service.name().to_owned(),
@@ -77,7 +78,7 @@ fn title(object: &Object) -> String {
     }
 }
 
-/// "+" has come, "-" has gone; below what has changed, how.
+/// Formats a change: "+" for a created object, "-" for a removed one, or else the changed fields.
 fn text(change: &ObjectChange) -> Text {
     let (before, after) = match (&change.before, &change.after) {
         (None, None) => return Text::new(),
@@ -88,7 +89,7 @@ fn text(change: &ObjectChange) -> Text {
     let shown = |object: &Object| {
         let mut shown = as_json(object);
         if let Value::Object(fields) = &mut shown {
-            fields.retain(|name, _| !LEFT_OUT.contains(&name.as_str()));
+            fields.retain(|name, _| !IGNORED_FIELDS.contains(&name.as_str()));
         }
         shown
     };

@@ -5,23 +5,24 @@ use swarm_proto::v1::{EventsRequest, Happening, ObjectKind};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output;
 use crate::output::human::{now, parse_time, rfc3339};
 
-/// Without `--since` and `--follow`, so much of the past is shown.
-const LATELY: &str = "1h";
+/// The period shown when neither `--since` nor `--follow` is given.
+const DEFAULT_SINCE: &str = "1h";
 
-/// List what has happened in the swarm: every change of every object, of the last hour unless told otherwise
+/// List events of the swarm: every change to every object (default: the last hour)
 #[derive(clap::Args, Debug)]
 pub struct Events {
-    /// Go on with what happens
+    /// Stream new events as they occur
     #[arg(short, long)]
     follow: bool,
-    /// Show events since a time (e.g. "2026-01-02T13:23:37Z", "03:14") or for so long (e.g. "42m")
+    /// Show events since a timestamp (e.g. "2026-01-02T13:23:37Z", "03:14") or relative (e.g.
+    /// "42m")
     #[arg(long)]
     since: Option<String>,
-    /// Show events until a time
+    /// Show events until a timestamp
     #[arg(long)]
     until: Option<String>,
     /// Filter output: type=task, event=failed, service=web, node=h1, name=web.1
@@ -36,20 +37,20 @@ const FILTERS: &[&str] = &[
     "type", "event", "service", "node", "network", "task", "name",
 ];
 
-/// Prints a line for each; `by_people`: only for what somebody has asked for, with the name.
-pub async fn run(flags: Events, by_people: bool, daemon: &Daemon) -> Result {
+/// Prints one line per event. With `by_users`, prints only changes made by users, with their names.
+pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let is_json = match flags.format.as_deref() {
         None => false,
         Some("json") => true,
-        Some(other) => return Err(format!("unknown format {other:?}: it can be json").into()),
+        Some(other) => return Err(format!("unknown format {other:?}: only json is supported").into()),
     };
-    let given = Given::parse(&flags.filter, FILTERS)?;
+    let given = ParsedFilters::parse(&flags.filter, FILTERS)?;
     let time = |flag: &str, text: Option<&str>| {
         let time = text.map(|text| parse_time(text, now())).transpose();
         time.map_err(|error| format!("invalid value for {flag:?}: {error}"))
     };
     let since = flags.since.as_deref();
-    let since = since.or(Some(LATELY).filter(|_| !flags.follow));
+    let since = since.or(Some(DEFAULT_SINCE).filter(|_| !flags.follow));
     let mut until = time("until", flags.until.as_deref())?;
     if !flags.follow && until.is_none() {
         until = time("until", Some("0"))?;
@@ -66,13 +67,13 @@ pub async fn run(flags: Events, by_people: bool, daemon: &Daemon) -> Result {
         kinds: kinds?.into_iter().map(Into::into).collect(),
         refs: refs.iter().flat_map(|key| given.values(key)).collect(),
         actions: given.values("event"),
-        by_people,
+        by_people: by_users,
     };
     let mut events = daemon.insight().events(request).await?.into_inner();
     while let Some(message) = events.message().await? {
         output::lines(message.events.iter().map(|event| match is_json {
             true => as_json(event).to_string(),
-            false => line(event, by_people),
+            false => line(event, by_users),
         }))?;
     }
     Ok(())
@@ -94,7 +95,7 @@ fn as_json(event: &Happening) -> serde_json::Value {
     })
 }
 
-/// "2026-12-24 19:40:01  task web.1 failed on h1: exit code 1"
+/// Formats an event, e.g. "2026-12-24 19:40:01  task web.1 failed on h1: exit code 1".
 fn line(event: &Happening, with_author: bool) -> String {
     let author = event.author.as_ref().filter(|_| with_author);
     let author = author
@@ -115,7 +116,7 @@ fn line(event: &Happening, with_author: bool) -> String {
     if !event.node.is_empty() {
         text.push_str(&format!(" on {}", event.node));
     }
-    // The node is named already.
+    // Skip a detail that only repeats the node.
     if !event.detail.is_empty() && event.detail != format!("on {}", event.node) {
         text.push_str(&format!(": {}", event.detail));
     }

@@ -9,23 +9,23 @@ use crate::failure::Result;
 use crate::output::human::{now, parse_time};
 use crate::output::{json, list};
 
-/// Display an object as it was at a time
+/// Display an object as it was at an earlier time
 #[derive(clap::Args, Debug)]
 pub struct Show {
-    /// When (e.g. "03:14", "2026-01-02T13:23:37Z") or how long ago (e.g. "42m")
+    /// Timestamp (e.g. "03:14", "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes ago)
     #[arg(long)]
     at: String,
     /// Format output using a Go template
     #[arg(short, long)]
     format: Option<String>,
-    /// "service", "task", "node", "network", "secret" or "config"
+    /// Object type ("service", "task", "node", "network", "secret", "config")
     kind: String,
-    /// Its name then, or its ID
+    /// ID of the object, or its name at that time
     #[arg(id = "what", value_name = "NAME")]
     name: String,
 }
 
-/// Prints it as `inspect` does.
+/// Prints the earlier state of the object in the format of `inspect`.
 pub async fn run(flags: Show, daemon: &Daemon) -> Result {
     let at = parse_time(&flags.at, now())
         .map_err(|error| format!("invalid value for \"at\": {error}"))?;
@@ -38,7 +38,7 @@ pub async fn run(flags: Show, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &[as_json(&object)], &[])
 }
 
-/// Any object as `inspect` shows it.
+/// Converts an object of any kind into the JSON that `inspect` prints.
 pub fn as_json(object: &Object) -> Value {
     match &object.object {
         Some(object::Object::Service(service)) => json::service(service),
@@ -69,7 +69,7 @@ pub fn as_json(object: &Object) -> Value {
         }),
         Some(object::Object::Cluster(cluster)) => {
             let spec = cluster.spec.clone().unwrap_or_default();
-            let people = cluster
+            let users = cluster
                 .client_certificates
                 .iter()
                 .map(|known| known.name.as_str());
@@ -77,7 +77,7 @@ pub fn as_json(object: &Object) -> Value {
                 "ID": cluster.id,
                 "TaskHistoryRetentionLimit": spec.task_history_limit,
                 "Allowed": spec.allowed,
-                "Certificates": people.collect::<Vec<_>>(),
+                "Certificates": users.collect::<Vec<_>>(),
             })
         }
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) | None => {

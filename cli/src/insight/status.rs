@@ -7,7 +7,7 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output::{self, Text};
 
-/// Say what in the swarm needs somebody's attention; the exit status is 2 if something does not work
+/// Show problems in the swarm; exits with status 2 if there is an error
 #[derive(clap::Args, Debug)]
 pub struct Status {
     /// Format output: 'json'
@@ -15,23 +15,23 @@ pub struct Status {
     format: Option<String>,
 }
 
-/// How the advice begins that only asks for more.
-const WHY: &str = "`swarm why";
-/// Something does not work.
-const WRONG: u8 = 2;
+/// Prefix of hints that only suggest running `swarm why`.
+const WHY_HINT_PREFIX: &str = "`swarm why";
+/// Exit status when the report contains an error.
+const EXIT_ERROR: u8 = 2;
 
-/// Prints one page, which is nearly empty when all is well.
+/// Prints the status report, which has only three lines for a healthy cluster.
 pub async fn run(flags: Status, daemon: &Daemon) -> Result {
     let report = daemon.insight().get_report(GetReportRequest {}).await?;
     let report = report.into_inner();
     match flags.format.as_deref() {
         None => output::print(&text(&report))?,
         Some("json") => output::line(&as_json(&report).to_string())?,
-        Some(other) => return Err(format!("unknown format {other:?}: it can be json").into()),
+        Some(other) => return Err(format!("unknown format {other:?}: only json is supported").into()),
     }
-    let wrong = |finding: &swarm_proto::v1::Finding| finding.severity() == Severity::Error;
-    match report.findings.iter().any(wrong) {
-        true => Err(Failure::Exit(WRONG)),
+    let is_error = |finding: &swarm_proto::v1::Finding| finding.severity() == Severity::Error;
+    match report.findings.iter().any(is_error) {
+        true => Err(Failure::Exit(EXIT_ERROR)),
         false => Ok(()),
     }
 }
@@ -89,16 +89,16 @@ fn text(report: &Report) -> Text {
             "{severity}  {}: {}",
             finding.subject, finding.text
         ));
-        // The same for each: it is said once.
-        if !finding.advice.is_empty() && !finding.advice.starts_with(WHY) {
+        // The `swarm why` hint applies to many findings, so it is printed once, below.
+        if !finding.advice.is_empty() && !finding.advice.starts_with(WHY_HINT_PREFIX) {
             text.line(&format!("    {}", finding.advice));
         }
     }
     if report.findings.is_empty() {
         text.line("All is well.");
-    } else if (report.findings.iter()).any(|finding| finding.advice.starts_with(WHY)) {
+    } else if (report.findings.iter()).any(|finding| finding.advice.starts_with(WHY_HINT_PREFIX)) {
         text.line("");
-        text.line("`swarm why service NAME` says more of each, and what to do.");
+        text.line("Run `swarm why service NAME` for details and advice.");
         text.line("");
     } else {
         text.line("");
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_well_cluster_has_three_lines() {
+    fn a_healthy_cluster_has_three_lines() {
         let report = Report {
             nodes: 3,
             managers: 3,
@@ -128,9 +128,9 @@ mod tests {
             survives_any_node: true,
             ..Report::default()
         };
-        let told = text(&report);
+        let printed = text(&report);
         assert_eq!(
-            told,
+            printed,
             "3 nodes, 3 managers (h1 leads), 1 service, 2 tasks running\nAll is well.\nSurvives the loss of any one node: yes\n"
         );
         let finding = Finding {
@@ -139,19 +139,19 @@ mod tests {
             text: "is down".to_owned(),
             advice: "start it".to_owned(),
         };
-        let told = text(&Report {
+        let printed = text(&Report {
             findings: vec![finding],
             because: "there is only one node".to_owned(),
             survives_any_node: false,
             ..report
         });
         assert!(
-            told.contains("\nerror  node h2: is down\n    start it\n"),
-            "{told}"
+            printed.contains("\nerror  node h2: is down\n    start it\n"),
+            "{printed}"
         );
         assert!(
-            told.ends_with("no, because there is only one node\n"),
-            "{told}"
+            printed.ends_with("no, because there is only one node\n"),
+            "{printed}"
         );
     }
 }

@@ -9,38 +9,38 @@ use crate::failure::Result;
 use crate::output::human::{parse_cpus, parse_size};
 use crate::output::{self, Text};
 
-/// Processors of a new node if nobody says how many: never too few.
+/// Nano-CPUs of a simulated node if `--add` gives none; large enough never to limit scheduling.
 const MANY_CPUS: i64 = 1_000_000_000_000;
-/// Tasks of a service that are told one by one.
+/// Maximum number of tasks listed per service.
 const TASKS_SHOWN: usize = 20;
 
-/// Say what would become of the tasks; nothing is changed
+/// Simulate a change and show its effect on tasks, without changing anything
 #[derive(clap::Args, Debug)]
 pub struct Whatif {
-    /// If these nodes were lost: "h2,h3"
+    /// Simulate the loss of nodes (e.g. "h2,h3")
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     down: Vec<String>,
-    /// If there were more nodes: "2x8GB", or with processors "2x8GB/4"
+    /// Simulate additional nodes: COUNTxMEMORY[/CPUS] (e.g. "2x8GB", "2x8GB/4")
     #[arg(long, value_name = "NODES")]
     add: Vec<String>,
-    /// If a service had another image: "web=nginx:1.29"
+    /// Simulate an image update (e.g. "web=nginx:1.29")
     #[arg(long, value_name = "SERVICE=IMAGE")]
     image: Vec<String>,
-    /// If a service had so many replicas: "web=10"
+    /// Simulate scaling a service (e.g. "web=10")
     #[arg(long, value_name = "SERVICE=REPLICAS")]
     scale: Vec<String>,
 }
 
-/// Prints who would go where.
+/// Prints the predicted placement of the affected tasks.
 pub async fn run(flags: Whatif, daemon: &Daemon) -> Result {
     let request = request(&flags)?;
-    let answer = daemon.insight().forecast(request).await?;
-    output::print(&text(&answer.into_inner()))?;
+    let response = daemon.insight().forecast(request).await?;
+    output::print(&text(&response.into_inner()))?;
     match flags.image.is_empty() {
         true => Ok(()),
         false => output::lines([
             "",
-            "Whether the image is there, and holds, only an update tells.",
+            "The simulation does not check that the image exists or that it runs.",
         ]),
     }
 }
@@ -77,19 +77,19 @@ fn request(flags: &Whatif) -> std::result::Result<ForecastRequest, String> {
     })
 }
 
-/// "2x8GB/4": two nodes, each with 8 GiB and 4 processors.
+/// Parses `--add`: "2x8GB/4" is two nodes, each with 8 GiB and 4 CPUs.
 fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
-    let wrong = || format!("invalid --add {text:?}: it should look like 2x8GB or 2x8GB/4");
+    let invalid = || format!("invalid --add {text:?}: it should look like 2x8GB or 2x8GB/4");
     let (count, each) = text.split_once('x').unwrap_or(("1", text));
     let (memory, cpus) = match each.split_once('/') {
-        Some((memory, cpus)) => (memory, parse_cpus(cpus).map_err(|_| wrong())?),
+        Some((memory, cpus)) => (memory, parse_cpus(cpus).map_err(|_| invalid())?),
         None => (each, MANY_CPUS),
     };
     Ok(NewNodes {
-        count: count.parse().map_err(|_| wrong())?,
+        count: count.parse().map_err(|_| invalid())?,
         resources: Some(Resources {
             nano_cpus: cpus,
-            memory_bytes: parse_size(memory).map_err(|_| wrong())?,
+            memory_bytes: parse_size(memory).map_err(|_| invalid())?,
         }),
     })
 }
@@ -97,25 +97,25 @@ fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
 fn line(task: &TaskForecast) -> String {
     let name = &task.name;
     match (task.from.as_str(), task.to.as_str()) {
-        (_, "") if !task.waits.is_empty() => format!("{name} would have no place: {}", task.waits),
-        ("", "") => format!("{name} would go"),
-        (from, "") => format!("{name} on {from} would go"),
+        (_, "") if !task.waits.is_empty() => format!("{name} could not be scheduled: {}", task.waits),
+        ("", "") => format!("{name} would be removed"),
+        (from, "") => format!("{name} on {from} would be removed"),
         ("", to) => format!("{name} would start on {to}"),
         (from, to) if from == to => format!("{name} would be replaced on {to}"),
-        (from, to) => format!("{name} would go from {from} to {to}"),
+        (from, to) => format!("{name} would move from {from} to {to}"),
     }
 }
 
-fn text(answer: &ForecastResponse) -> Text {
+fn text(response: &ForecastResponse) -> Text {
     let mut text = Text::new();
-    if !answer.quorum.is_empty() {
-        text.line(&format!("managers: {}", answer.quorum));
+    if !response.quorum.is_empty() {
+        text.line(&format!("managers: {}", response.quorum));
         text.line("");
     }
-    for service in &answer.services {
+    for service in &response.services {
         let (before, after) = (service.running_before, service.running_after);
         text.line(&format!(
-            "{}: {after} of its tasks would run, {before} do now",
+            "{}: {after} would be running ({before} now)",
             service.name
         ));
         for task in service.tasks.iter().take(TASKS_SHOWN) {
@@ -129,7 +129,7 @@ fn text(answer: &ForecastResponse) -> Text {
         }
     }
     if text.is_empty() {
-        text.line("No task would notice.");
+        text.line("No tasks would be affected.");
     }
     text
 }
@@ -148,8 +148,8 @@ mod tests {
             (8 << 30, 4_000_000_000)
         );
         assert_eq!(new_nodes("512m").unwrap().count, 1);
-        for wrong in ["", "x", "2x", "ax8GB", "2x8GB/many"] {
-            assert!(new_nodes(wrong).unwrap_err().contains("2x8GB/4"), "{wrong}");
+        for invalid in ["", "x", "2x", "ax8GB", "2x8GB/many"] {
+            assert!(new_nodes(invalid).unwrap_err().contains("2x8GB/4"), "{invalid}");
         }
     }
 }

@@ -8,61 +8,61 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output::{self, Text};
 
-/// Say why a service, task, node or network is as it is
+/// Explain the state of a service, task, node or network
 #[derive(clap::Args, Debug)]
 pub struct Why {
     /// Format output: 'json'
     #[arg(long)]
     format: Option<String>,
-    /// "service", "task", "node" or "network" (may be left out), and its name or ID
+    /// Optional object type ("service", "task", "node", "network"), then the name or ID
     #[arg(value_names = ["KIND", "NAME"], num_args = 1..=2, required = true)]
     what: Vec<String>,
 }
 
-/// Prints the cause first, then the chain that leads to it.
+/// Prints the root cause, then the details that support it.
 pub async fn run(flags: Why, daemon: &Daemon) -> Result {
     let (kind, name) = match &flags.what[..] {
         [kind, name] => (super::kind(kind)?, name),
         [name, ..] => (ObjectKind::Unspecified, name),
-        [] => return Err("name what is to be explained".into()),
+        [] => return Err("specify the object to explain".into()),
     };
     let request = ExplainRequest {
         kind: kind.into(),
         r#ref: name.clone(),
     };
-    let told = daemon.insight().explain(request).await?.into_inner();
+    let explanation = daemon.insight().explain(request).await?.into_inner();
     match flags.format.as_deref() {
-        None => output::print(&text(&told)),
-        Some("json") => output::line(&as_json(&told).to_string()),
-        Some(other) => Err(format!("unknown format {other:?}: it can be json").into()),
+        None => output::print(&text(&explanation)),
+        Some("json") => output::line(&as_json(&explanation).to_string()),
+        Some(other) => Err(format!("unknown format {other:?}: only json is supported").into()),
     }
 }
 
-fn as_json(told: &Explanation) -> serde_json::Value {
-    let parts = told.parts.iter().map(|part| {
+fn as_json(explanation: &Explanation) -> serde_json::Value {
+    let parts = explanation.parts.iter().map(|part| {
         json!({"Subject": part.subject, "Well": part.well, "Text": part.text, "Lines": part.lines})
     });
     json!({
-        "Kind": super::word(told.kind()),
-        "ID": told.id,
-        "Name": told.name,
-        "Well": told.well,
-        "Summary": told.summary,
-        "Code": told.code,
+        "Kind": super::word(explanation.kind()),
+        "ID": explanation.id,
+        "Name": explanation.name,
+        "Well": explanation.well,
+        "Summary": explanation.summary,
+        "Code": explanation.code,
         "Parts": parts.collect::<Vec<_>>(),
-        "Advice": told.advice,
+        "Advice": explanation.advice,
     })
 }
 
-/// The cause; each part below it, with "!" before what is not well; what to do.
-fn text(told: &Explanation) -> Text {
-    let width = told
+/// Formats the summary, then each part (marked "!" if unhealthy), then the advice.
+fn text(explanation: &Explanation) -> Text {
+    let width = explanation
         .parts
         .iter()
         .map(|part| escape(&part.subject).chars().count());
     let width = width.max().unwrap_or(0).min(24);
-    let mut text = Text::from_iter([told.summary.as_str(), ""]);
-    for part in &told.parts {
+    let mut text = Text::from_iter([explanation.summary.as_str(), ""]);
+    for part in &explanation.parts {
         let mark = if part.well { ' ' } else { '!' };
         text.line(&format!(
             "{mark} {:width$}  {}",
@@ -73,10 +73,10 @@ fn text(told: &Explanation) -> Text {
             text.line(&format!("  {:width$}    {line}", ""));
         }
     }
-    if !told.advice.is_empty() {
+    if !explanation.advice.is_empty() {
         text.line("");
     }
-    for (at, advice) in told.advice.iter().enumerate() {
+    for (at, advice) in explanation.advice.iter().enumerate() {
         let head = if at == 0 { "To do: " } else { "       " };
         text.line(&format!("{head}{advice}"));
     }
@@ -90,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_is_the_first_line_and_what_is_wrong_is_marked() {
+    fn the_cause_comes_first_and_unhealthy_parts_are_marked() {
         let part = |subject: &str, well, lines: &[&str]| ExplanationPart {
             subject: subject.to_owned(),
             well,
             text: "text".to_owned(),
             lines: lines.iter().map(|line| (*line).to_owned()).collect(),
         };
-        let told = Explanation {
+        let explanation = Explanation {
             summary: "web waits".to_owned(),
             parts: vec![
                 part("wanted", true, &[]),
@@ -107,7 +107,7 @@ mod tests {
             ..Explanation::default()
         };
         assert_eq!(
-            text(&told),
+            text(&explanation),
             "web waits\n\n  wanted  text\n! web.1   text\n            h1 is full\n\nTo do: add a node\n"
         );
     }

@@ -7,11 +7,11 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 
-/// Paths that are shown hop by hop, and kinds of refused attempts, unless all are asked for.
+/// Without `--verbose`: the number of paths shown with all hops, and of policy denials shown.
 const PATHS_SHOWN: usize = 3;
 const DENIALS_SHOWN: usize = 10;
 
-/// Check that one service reaches another, or all nodes each other, and name the first hop that is wrong
+/// Check connectivity between two services or between all nodes, and report the first broken hop
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Examples:\n  swarm net check\n  swarm net check web db:5432\n\nThe exit status \
@@ -24,7 +24,8 @@ pub struct Check {
     /// Format output
     #[arg(long, value_parser = ["json"])]
     format: Option<String>,
-    /// Services or tasks; with a port, a TCP connection is tried. Without them: everything
+    /// Source and destination services or tasks; a port adds a TCP connection test (default: check
+    /// all paths)
     #[arg(value_name = "FROM TO[:PORT]")]
     ends: Vec<String>,
 }
@@ -38,7 +39,7 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
             let port: u16 = port
                 .trim_end_matches("/tcp")
                 .parse()
-                .map_err(|_| format!("invalid port {port:?}: a TCP port, 1 to 65535"))?;
+                .map_err(|_| format!("invalid port {port:?}: it must be a TCP port from 1 to 65535"))?;
             Ok(CheckNetworksRequest {
                 from: from.to_owned(),
                 to: to.to_owned(),
@@ -46,8 +47,8 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
             })
         }
         _ => Err(
-            "name who calls and who is called, as in `swarm net check web db:5432`; or nobody, \
-             for everything"
+            "specify a source and a destination, as in `swarm net check web db:5432`, or neither \
+             to check all paths"
                 .into(),
         ),
     }
@@ -55,24 +56,24 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
 
 /// Prints the verdict, then the paths.
 pub async fn run(flags: Check, daemon: &Daemon) -> Result {
-    let mut told = daemon
+    let mut report = daemon
         .insight()
         .check_networks(request(&flags.ends)?)
         .await?
         .into_inner();
-    told.paths
+    report.paths
         .sort_by_key(|path| std::cmp::Reverse(state(path)));
     match flags.format {
-        Some(_) => output::line(&as_json(&told).to_string())?,
-        None => output::print(&text(&told, flags.verbose))?,
+        Some(_) => output::line(&as_json(&report).to_string())?,
+        None => output::print(&text(&report, flags.verbose))?,
     }
-    match told.paths.first().map(state) {
+    match report.paths.first().map(state) {
         Some(HopState::Broken) => Err(Failure::Exit(2)),
         _ => Ok(()),
     }
 }
 
-/// Of its worst hop.
+/// Returns the state of the path's worst hop.
 fn state(path: &CheckedPath) -> HopState {
     path.hops.iter().map(Hop::state).max().unwrap_or_default()
 }
@@ -85,10 +86,18 @@ fn word(state: HopState) -> &'static str {
     }
 }
 
-/// The paths come worst first.
-fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
-    let worst = told.paths.first().map(state).unwrap_or_default();
-    let hops = told.paths.iter().flat_map(|path| &path.hops);
+/// Returns the name of a state for the text output. JSON keeps the names of [`word`].
+fn label(state: HopState) -> &'static str {
+    match state {
+        HopState::Mended => "repaired",
+        other => word(other),
+    }
+}
+
+/// Formats the result. The paths must be sorted worst first.
+fn text(report: &CheckNetworksResponse, verbose: bool) -> output::Text {
+    let worst = report.paths.first().map(state).unwrap_or_default();
+    let hops = report.paths.iter().flat_map(|path| &path.hops);
     let first = hops
         .filter(|hop| hop.state() == worst && worst != HopState::Well)
         .min_by_key(|hop| hop.kind);
@@ -96,7 +105,7 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
         let verdict = if worst == HopState::Broken {
             "Broken"
         } else {
-            "Mended"
+            "Repaired"
         };
         let place = if hop.node.is_empty() {
             String::new()
@@ -108,10 +117,10 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
             format!("To do: {}", hop.advice),
         ]
     });
-    for (at, path) in told.paths.iter().enumerate() {
+    for (at, path) in report.paths.iter().enumerate() {
         let whole = verbose || at < PATHS_SHOWN;
         lines.extend((whole || at == PATHS_SHOWN).then(String::new));
-        lines.push(format!("{}: {}", path.title, word(state(path))));
+        lines.push(format!("{}: {}", path.title, label(state(path))));
         let width = path
             .hops
             .iter()
@@ -124,24 +133,24 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
             .filter(|hop| whole || hop.state() != HopState::Well);
         lines.extend(shown.map(|hop| {
             format!(
-                "  {:6}  {:10}  {:width$}  {}",
-                word(hop.state()),
+                "  {:8}  {:10}  {:width$}  {}",
+                label(hop.state()),
                 hop.kind().word(),
                 swarm_text::escape(&hop.node),
                 hop.text
             )
         }));
     }
-    if told.untried > 0 {
+    if report.untried > 0 {
         lines.push(format!(
-            "{} more pairs were not tried: name tasks, as in web.7",
-            told.untried
+            "{} more task pairs were not checked: to check one, name its tasks, as in web.7",
+            report.untried
         ));
     }
-    if !told.denials.is_empty() {
+    if !report.denials.is_empty() {
         lines.extend(["", "Denied by policy:"].map(str::to_owned));
     }
-    let denials = told
+    let denials = report
         .denials
         .iter()
         .take(if verbose { usize::MAX } else { DENIALS_SHOWN });
@@ -154,9 +163,9 @@ fn text(told: &CheckNetworksResponse, verbose: bool) -> output::Text {
     lines.into_iter().collect()
 }
 
-fn as_json(told: &CheckNetworksResponse) -> Value {
+fn as_json(report: &CheckNetworksResponse) -> Value {
     let hop = |hop: &Hop| json!({"Kind": hop.kind().word(), "State": word(hop.state()), "Node": hop.node, "Text": hop.text, "Advice": hop.advice});
-    let paths = told.paths.iter().map(|path| json!({"Title": path.title, "State": word(state(path)), "Hops": path.hops.iter().map(hop).collect::<Value>()}));
-    let denials = told.denials.iter().map(|one| json!({"Network": one.network, "From": one.from, "To": one.to, "Port": one.port, "Count": one.count}));
-    json!({"Paths": paths.collect::<Value>(), "Denied": denials.collect::<Value>(), "Untried": told.untried})
+    let paths = report.paths.iter().map(|path| json!({"Title": path.title, "State": word(state(path)), "Hops": path.hops.iter().map(hop).collect::<Value>()}));
+    let denials = report.denials.iter().map(|one| json!({"Network": one.network, "From": one.from, "To": one.to, "Port": one.port, "Count": one.count}));
+    json!({"Paths": paths.collect::<Value>(), "Denied": denials.collect::<Value>(), "Untried": report.untried})
 }

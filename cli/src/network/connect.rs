@@ -1,12 +1,12 @@
-//! `swarm network connect` and `disconnect`: people's own containers of this node.
+//! `swarm network connect` and `disconnect`, for standalone containers on this node.
 
 use serde_json::json;
 
 use crate::container::endpoint_json;
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 
-/// Connect a container of this node to a network
+/// Connect a container on this node to a network
 #[derive(clap::Args, Clone, Debug)]
 pub struct Connect {
     /// Add network-scoped alias for the container
@@ -18,37 +18,37 @@ pub struct Connect {
     /// IPv6 address (e.g., "2001:db8::33")
     #[arg(long, default_value = "")]
     ip6: String,
-    /// The network
+    /// Network name or ID
     network: String,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
-/// Disconnect a container of this node from a network
+/// Disconnect a container on this node from a network
 #[derive(clap::Args, Clone, Debug)]
 pub struct Disconnect {
     /// Force the container to disconnect from a network
     #[arg(short, long)]
     force: bool,
-    /// The network
+    /// Network name or ID
     network: String,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
-/// Connects it.
+/// Connects the container to the network.
 pub async fn connect(flags: Connect, engine: &Engine) -> Result {
     let body = json!({
         "Container": flags.container,
         "EndpointConfig": endpoint_json(&flags.ip, &flags.ip6, &flags.alias),
     });
-    let call = Call::post(&["networks", &flags.network, "connect"]);
-    engine.tell(call, &body).await.map(drop)
+    let call = ApiRequest::post(&["networks", &flags.network, "connect"]);
+    engine.call_json(call, &body).await.map(drop)
 }
 
-/// Disconnects it.
+/// Disconnects the container from the network.
 pub async fn disconnect(flags: Disconnect, engine: &Engine) -> Result {
     let body = json!({"Container": flags.container, "Force": flags.force});
-    let call = Call::post(&["networks", &flags.network, "disconnect"]);
-    engine.tell(call, &body).await.map(drop)
+    let call = ApiRequest::post(&["networks", &flags.network, "disconnect"]);
+    engine.call_json(call, &body).await.map(drop)
 }

@@ -13,7 +13,7 @@ use crate::output;
 /// Create a network
 #[derive(clap::Args, Debug)]
 pub struct Create {
-    /// Driver to manage the network: overlay, macvlan, or bridge (within each node)
+    /// Driver to manage the network ("overlay", "macvlan", or "bridge" for one bridge per node)
     #[arg(short, long, default_value = "overlay")]
     driver: String,
     /// Subnet in CIDR format that represents a network segment
@@ -25,7 +25,7 @@ pub struct Create {
     /// Allocate container ip from a sub-range
     #[arg(long)]
     ip_range: Vec<String>,
-    /// An address that no container is given (NAME=ADDRESS)
+    /// Auxiliary address to exclude from allocation (NAME=ADDRESS)
     #[arg(long)]
     aux_address: Vec<String>,
     /// Enable or disable IPv4 address assignment
@@ -34,7 +34,8 @@ pub struct Create {
     /// Enable or disable IPv6 address assignment
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ipv6: Option<bool>,
-    /// Refuse all connections but these ('web->db:5432', as in `network update`)
+    /// Allow connections that match a rule and deny all others (e.g. 'web->db:5432'; see
+    /// `swarm network update`)
     #[arg(long, value_name = "RULE")]
     allow: Vec<String>,
     /// Restrict external access to the network
@@ -49,13 +50,14 @@ pub struct Create {
     /// Set metadata on a network
     #[arg(long)]
     label: Vec<String>,
-    /// Set driver specific options: encrypted, com.docker.network.driver.mtu=BYTES, parent=LINK (macvlan)
+    /// Set driver specific options: encrypted, com.docker.network.driver.mtu=BYTES, parent=LINK
+    /// (macvlan)
     #[arg(short, long)]
     opt: Vec<String>,
     /// Control the network's scope
     #[arg(long)]
     scope: Option<String>,
-    /// The name
+    /// Network name
     network: String,
 }
 
@@ -124,8 +126,8 @@ pub(crate) fn spec(flags: &Create) -> std::result::Result<NetworkSpec, String> {
     })
 }
 
-/// Each range and each gateway goes to the subnet that it lies in. Whether a
-/// subnet is one that the cluster can use is the manager's to say.
+/// Assigns each IP range and gateway to the subnet that contains it. The manager validates the
+/// subnets themselves.
 fn ipam(
     subnets: &[String],
     ranges: &[String],
@@ -138,12 +140,12 @@ fn ipam(
         return Ok(None);
     }
     let parsed: Vec<Option<IpNet>> = subnets.iter().map(|subnet| subnet.parse().ok()).collect();
-    for (place, one) in parsed.iter().enumerate() {
+    for (position, one) in parsed.iter().enumerate() {
         let overlap = |other: &Option<IpNet>| match (one, other) {
             (Some(a), Some(b)) => a.contains(b) || b.contains(a),
             _ => false,
         };
-        if parsed[place + 1..].iter().any(overlap) {
+        if parsed[position + 1..].iter().any(overlap) {
             return Err("multiple overlapping subnet configuration is not supported".to_owned());
         }
     }
@@ -154,7 +156,7 @@ fn ipam(
             ..IpamPool::default()
         })
         .collect();
-    // Nothing can be matched to a subnet that is none: the manager says what is wrong with it.
+    // An unparsable subnet cannot be matched; send it anyway, so that the manager reports it.
     if parsed.iter().any(Option::is_none) {
         return Ok(Some(IpamOptions {
             configs,
@@ -170,29 +172,29 @@ fn ipam(
         let net: IpNet = range
             .parse()
             .map_err(|_| format!("invalid ip-range {range}: invalid CIDR block notation"))?;
-        let place = find(&|subnet| subnet.contains(&net))
+        let position = find(&|subnet| subnet.contains(&net))
             .ok_or_else(|| format!("no matching subnet for range {range}"))?;
-        if !configs[place].ip_range.is_empty() {
+        if !configs[position].ip_range.is_empty() {
             return Err(format!(
                 "cannot configure multiple ranges ({range}, {}) on the same subnet ({})",
-                configs[place].ip_range, subnets[place]
+                configs[position].ip_range, subnets[position]
             ));
         }
-        configs[place].ip_range.clone_from(range);
+        configs[position].ip_range.clone_from(range);
     }
     for gateway in gateways {
         let addr: IpAddr = gateway
             .parse()
             .map_err(|_| format!("invalid gateway {gateway}: it must be an IP address"))?;
-        let place = find(&|subnet| subnet.contains(&addr))
+        let position = find(&|subnet| subnet.contains(&addr))
             .ok_or_else(|| format!("no matching subnet for gateway {gateway}"))?;
-        if !configs[place].gateway.is_empty() {
+        if !configs[position].gateway.is_empty() {
             return Err(format!(
                 "cannot configure multiple gateways ({gateway}, {}) for the same subnet ({})",
-                configs[place].gateway, subnets[place]
+                configs[position].gateway, subnets[position]
             ));
         }
-        configs[place].gateway.clone_from(gateway);
+        configs[position].gateway.clone_from(gateway);
     }
     Ok(Some(IpamOptions {
         configs,
@@ -240,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_match_is_named() {
+    fn mismatched_ranges_and_gateways_are_reported() {
         for (subnets, ranges, gateways, sentence) in [
             (
                 &["10.60.0.0/24"][..],
@@ -275,7 +277,7 @@ mod tests {
         ] {
             assert_eq!(matched(subnets, ranges, gateways).unwrap_err(), sentence);
         }
-        // What is no subnet at all is left to the manager.
+        // An unparsable subnet is left for the manager to reject.
         assert_eq!(
             matched(&["foo"], &[], &["1.2.3.4"]).unwrap()[0].subnet,
             "foo"

@@ -17,13 +17,13 @@ pub struct Inspect {
     /// Verbose output for diagnostics: services, tasks, peers
     #[arg(short, long)]
     verbose: bool,
-    /// The networks
+    /// Network names or IDs
     #[arg(required = true)]
     networks: Vec<String>,
 }
 
-/// Prints what there is, then what there is not. What the manager does not
-/// know may be the node's own, and a worker knows what it holds.
+/// Prints the networks found, then an error for each missing one. Falls back to this node's
+/// networks on a worker, or if the cluster has no such network.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let mut found: Vec<Value> = Vec::new();
     let mut missing = Vec::new();
@@ -54,7 +54,7 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &found, &missing)
 }
 
-/// By full ID, name, or a prefix of one ID alone.
+/// Finds a network by full ID, name, or unique ID prefix.
 fn pick<'a>(all: &'a [LocalNetwork], reference: &str) -> Option<&'a LocalNetwork> {
     let exact = all
         .iter()

@@ -6,7 +6,7 @@ use swarm_proto::v1::{GetNetworkRequest, ListNetworksRequest, LocalNetwork, Netw
 
 use crate::daemon::{Daemon, PAGE_SIZE};
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, short};
 
@@ -31,7 +31,7 @@ const COLUMNS: Columns = &[
     ("Used", "USED"),
 ];
 
-/// One line, wherever it comes from.
+/// One listed network, either swarm-scoped or local.
 struct Line {
     id: String,
     name: String,
@@ -42,7 +42,7 @@ struct Line {
     v4: bool,
     v6: bool,
     labels: BTreeMap<String, String>,
-    /// Hundredths of its addresses; only managers know.
+    /// Percentage of its addresses in use; available only on managers.
     used: Option<u32>,
 }
 
@@ -85,11 +85,11 @@ impl From<&LocalNetwork> for Line {
     }
 }
 
-/// Prints all networks of the cluster on a manager, those that the node holds
-/// on a worker; and the node's own on both.
+/// Prints the node's local networks, plus all swarm networks on a manager, or the swarm networks
+/// present on the node on a worker.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let known = ["driver", "id", "label", "name", "scope", "type", "dangling"];
-    let given = Given::parse(&flags.filter, &known)?;
+    let given = ParsedFilters::parse(&flags.filter, &known)?;
     let dangling = given.choices(
         "dangling",
         &[("true", true), ("1", true), ("false", false), ("0", false)],
@@ -101,7 +101,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         local.iter().map(Line::from).collect()
     } else {
         let own = local.iter().filter(|local| local.scope == "local");
-        of_cluster(daemon)
+        swarm_networks(daemon)
             .await?
             .into_iter()
             .chain(own.map(Line::from))
@@ -120,14 +120,14 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
         lines = kept;
     }
     lines.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-    let knows_use = lines.iter().any(|line| line.used.is_some());
+    let has_usage = lines.iter().any(|line| line.used.is_some());
     let rows: Vec<_> = lines
         .into_iter()
         .map(|line| row(line, flags.no_trunc))
         .collect();
     list::show(
         &flags.format,
-        if knows_use {
+        if has_usage {
             COLUMNS
         } else {
             &COLUMNS[..COLUMNS.len() - 1]
@@ -136,7 +136,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     )
 }
 
-async fn of_cluster(daemon: &Daemon) -> Result<Vec<Line>> {
+async fn swarm_networks(daemon: &Daemon) -> Result<Vec<Line>> {
     let (mut lines, mut request) = (
         Vec::new(),
         ListNetworksRequest {
@@ -161,7 +161,7 @@ async fn of_cluster(daemon: &Daemon) -> Result<Vec<Line>> {
     }
 }
 
-fn matches(line: &Line, given: &Given) -> bool {
+fn matches(line: &Line, given: &ParsedFilters) -> bool {
     let any = |key: &str, ok: &dyn Fn(&str) -> bool| {
         let values = given.values(key);
         values.is_empty() || values.iter().any(|value| ok(value))
@@ -187,8 +187,8 @@ async fn unused(daemon: &Daemon, id: &str) -> Result<bool> {
     Ok(detail.services.is_empty() && detail.peers.is_empty())
 }
 
-fn row(line: Line, whole: bool) -> Row {
-    let id = if whole { &line.id } else { short(&line.id) };
+fn row(line: Line, no_trunc: bool) -> Row {
+    let id = if no_trunc { &line.id } else { short(&line.id) };
     Row::new([
         ("CreatedAt", line.created.clone()),
         ("Driver", line.driver.clone()),
@@ -229,7 +229,7 @@ mod tests {
             let filters: Vec<_> = filters.iter().map(|&filter| filter.to_owned()).collect();
             matches(
                 &line,
-                &Given::parse(&filters, &["id", "name", "driver", "scope", "label"]).unwrap(),
+                &ParsedFilters::parse(&filters, &["id", "name", "driver", "scope", "label"]).unwrap(),
             )
         };
         assert!(ok(&[]));

@@ -5,7 +5,7 @@ use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output;
 
 /// Remove all unused networks
@@ -19,9 +19,9 @@ pub struct Prune {
     filter: Vec<String>,
 }
 
-/// Asks, then removes every network that nothing uses.
+/// Prompts for confirmation, then removes every unused network.
 pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.filter, &["label"])?;
+    let given = ParsedFilters::parse(&flags.filter, &["label"])?;
     if !flags.force
         && !output::confirmed(
             "WARNING! This will remove all custom networks not used by at least one service.",
@@ -44,7 +44,7 @@ pub async fn run(flags: Prune, daemon: &Daemon) -> Result {
                 let annotations = network.spec.unwrap_or_default().annotations;
                 removed.push(annotations.unwrap_or_default().name);
             }
-            // In use, or gone meanwhile.
+            // In use, or already removed.
             Err(status) if matches!(status.code(), Code::FailedPrecondition | Code::NotFound) => {}
             Err(status) => return Err(status.into()),
         }

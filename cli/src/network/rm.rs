@@ -12,12 +12,12 @@ pub struct Rm {
     /// Do not error if the network does not exist
     #[arg(short, long)]
     force: bool,
-    /// The networks
+    /// Network names or IDs
     #[arg(required = true)]
     networks: Vec<String>,
 }
 
-/// Removes each, and goes on after one that cannot be removed.
+/// Removes each network, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     removal::each(&flags.networks, async |reference: String| {
         let request = RemoveNetworkRequest { r#ref: reference };

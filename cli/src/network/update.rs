@@ -9,30 +9,31 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// Change a network while it is in use
+/// Update a network while it is in use
 #[derive(clap::Args, Debug)]
 #[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
 pub struct Update {
-    /// Add a subnet in CIDR format, or "auto" for one from the cluster's pool
+    /// Add a subnet in CIDR format, or "auto" to allocate one from the default address pool
     #[arg(long, group = "change", value_name = "SUBNET")]
     subnet_add: Vec<String>,
-    /// Allow connections: 'FROM->TO[:PORT[-PORT][/udp]]', each a service, container/NAME or *. With the first rule all others are refused
+    /// Add a policy rule 'FROM->TO[:PORT[-PORT][/udp]]', where each side is a service,
+    /// container/NAME or *; once a rule exists, all other connections are denied
     #[arg(long, alias = "allow-add", group = "change", value_name = "RULE")]
     allow: Vec<String>,
-    /// Take a rule back, and end the connections that it has allowed
+    /// Remove a policy rule and close the connections that it allowed
     #[arg(long, group = "change", value_name = "RULE")]
     allow_rm: Vec<String>,
-    /// Remove all rules: everybody reaches everybody again
+    /// Remove the policy and allow all connections
     #[arg(long, group = "change", conflicts_with_all = ["allow", "allow_rm"])]
     allow_all: bool,
-    /// Have the nodes of an encrypted network make new keys now
+    /// Rotate the keys of an encrypted network now
     #[arg(long, group = "change")]
     rotate_keys: bool,
-    /// The network
+    /// Network name or ID
     network: String,
 }
 
-/// Changes it and prints its name.
+/// Updates the network and prints its name.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     let pool = |subnet: String| IpamPool {
         subnet: if subnet == "auto" {
@@ -60,9 +61,9 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
         .policy()
         .is_some_and(|policy| policy.allow.is_empty())
     {
-        output::warn("No rule is left: nobody may call anybody. --allow-all opens the network.");
+        output::warn("No rules are left, so all connections are denied. Use --allow-all to allow them.");
     }
-    // A rule may come before its service, but more often it has a slip in it.
+    // A rule may name a service that does not exist yet, but a typo is more likely.
     let mut unknown: BTreeSet<&str> = rules.iter().flat_map(Rule::services).collect();
     if !unknown.is_empty() {
         let detail = daemon
@@ -82,7 +83,7 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     }
     for name in unknown {
         output::warn(&format!(
-            "No service {name} is on this network now. Rules go by whole names, as `swarm service ls` has them."
+            "No service {name} is attached to this network. Rules match full service names, as listed by `swarm service ls`."
         ));
     }
     output::line(&flags.network)

@@ -6,7 +6,7 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// Give this node another address; it stays who it is, and its containers run on
+/// Change the address of this node; it keeps its identity and its running containers
 #[derive(clap::Args, Debug)]
 pub struct SetAddress {
     /// Listen address (format: "<ip|interface>[:port]")
@@ -26,5 +26,5 @@ pub async fn run(flags: SetAddress, daemon: &Daemon) -> Result {
         data_path_addr: flags.data_path_addr.unwrap_or_default(),
     };
     let now = daemon.recovery().set_addresses(request).await?.into_inner();
-    output::line(&format!("This node is at {} now.", now.advertise_addr))
+    output::line(&format!("This node's address is now {}.", now.advertise_addr))
 }

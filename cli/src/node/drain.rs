@@ -14,19 +14,20 @@ use crate::failure::Result;
 use crate::output;
 use crate::output::human::{parse_duration, show_duration};
 
-/// Move the tasks off a node, one after the other, and let it take no new ones
+/// Move tasks off a node one at a time, and stop scheduling new tasks on it
 #[derive(clap::Args, Debug)]
 pub struct Drain {
-    /// Wait until no task is left on it, and their replacements run
+    /// Wait until all tasks have left the node and their replacements are running
     #[arg(short, long)]
     wait: bool,
-    /// Wait no longer than this, and fail then; the drain goes on (ns|us|ms|s|m|h)
+    /// Maximum time to wait before failing; the drain continues (ns|us|ms|s|m|h)
     #[arg(long, value_parser = parse_duration, requires = "wait")]
     timeout: Option<Duration>,
-    /// Stop all tasks at once, also those that have no other place, as `node update --availability drain` does
+    /// Stop all tasks at once, even those that cannot run elsewhere (same as
+    /// `swarm node update --availability drain`)
     #[arg(short, long)]
     force: bool,
-    /// The node
+    /// Node name or ID
     node: String,
 }
 
@@ -59,7 +60,7 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
         let waited = tokio::time::timeout(limit, wait_until_gone(daemon, leaves)).await;
         waited.map_err(|_| {
             format!(
-                "{} is not drained after {}; the drain goes on, and --force stops what is left",
+                "{} is not drained after {}; the drain continues; use --force to stop the remaining tasks",
                 flags.node,
                 show_duration(limit)
             )
@@ -68,9 +69,10 @@ pub async fn run(flags: Drain, daemon: &Daemon) -> Result {
     output::line(&flags.node)
 }
 
-/// Returns when these tasks have ended, and their replacements run. Says what each waits for.
+/// Waits until the tasks selected by `leaves` have stopped and their replacements are running.
+/// Prints the progress of each task.
 pub async fn wait_until_gone(daemon: &Daemon, leaves: impl Fn(&Task) -> bool) -> Result {
-    let look = async || {
+    let check = async || {
         let (tasks, nodes) = (
             daemon.tasks(Default::default()).await?,
             daemon.nodes(Default::default()).await?,
@@ -101,7 +103,7 @@ pub async fn wait_until_gone(daemon: &Daemon, leaves: impl Fn(&Task) -> bool) ->
         Ok(lines.collect())
     };
     daemon
-        .follow(&[ObjectKind::Task, ObjectKind::Node], false, look)
+        .follow(&[ObjectKind::Task, ObjectKind::Node], false, check)
         .await
 }
 
@@ -115,11 +117,11 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         .filter(|status| status.state() < TaskState::Running || !status.healthy);
     match coming {
         Some(status) if !status.err.is_empty() && is_wanted(old) => Some(format!(
-            "runs on (`node drain --force` stops it, and keeps its volumes), since its replacement waits: {}",
+            "stays because its replacement cannot start: {} (`node drain --force` stops it and keeps its volumes)",
             status.err
         )),
         Some(status) if !status.err.is_empty() => {
-            Some(format!("its replacement waits: {}", status.err))
+            Some(format!("its replacement cannot start: {}", status.err))
         }
         Some(status) if status.state() < TaskState::Assigned => Some(format!(
             "its replacement is {}",
@@ -128,7 +130,7 @@ fn waits_for(old: &Task, is_gone: bool, new: Option<&Task>) -> Option<String> {
         Some(_) => Some("its replacement is starting".to_owned()),
         None if is_gone => None,
         None if is_wanted(old) && new.is_none() => {
-            Some("waits until its service can spare it; if that lasts, ask `swarm why`".to_owned())
+            Some("queued; if this persists, run `swarm why`".to_owned())
         }
         None => Some("is stopping".to_owned()),
     }

@@ -9,7 +9,7 @@ use crate::output;
 use crate::output::human::{rfc3339, show_size};
 use crate::output::{json, list};
 use crate::pretty::Pretty;
-use crate::tasks::capital;
+use crate::tasks::capitalize;
 
 /// Display detailed information on one or more nodes
 #[derive(clap::Args, Debug)]
@@ -20,12 +20,12 @@ pub struct Inspect {
     /// Print the information in a human friendly format
     #[arg(long)]
     pretty: bool,
-    /// The nodes, or "self"
+    /// Node names or IDs, or "self"
     #[arg(required = true)]
     nodes: Vec<String>,
 }
 
-/// Prints what there is, then what there is not.
+/// Prints the nodes found, then an error for each missing one.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let mut found = Vec::new();
     let mut missing = Vec::new();
@@ -60,11 +60,11 @@ fn pretty(node: &Node) -> output::Text {
     let created = node.meta.and_then(|meta| meta.created_at);
     out.put("Joined at", &rfc3339(created.as_ref()));
     out.head("Status");
-    out.indented("State", &capital(json::node_state(status.state())));
+    out.indented("State", &capitalize(json::node_state(status.state())));
     out.indented_some("Message", &status.message);
     out.indented(
         "Availability",
-        &capital(json::availability(spec.availability())),
+        &capitalize(json::availability(spec.availability())),
     );
     out.indented("Address", &status.addr);
     if let Some(manager) = &node.manager_status {
@@ -72,7 +72,7 @@ fn pretty(node: &Node) -> output::Text {
         out.indented("Address", &manager.addr);
         out.indented(
             "Raft Status",
-            &capital(json::reachability(manager.reachability())),
+            &capitalize(json::reachability(manager.reachability())),
         );
         out.indented("Leader", if manager.leader { "Yes" } else { "No" });
     }

@@ -5,10 +5,10 @@ use swarm_proto::v1::{ListNodesRequest, Node, NodeRole, Reachability};
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::json;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::tasks::capital;
+use crate::tasks::capitalize;
 
 /// List nodes in the swarm
 #[derive(clap::Args, Debug)]
@@ -29,15 +29,15 @@ const COLUMNS: Columns = &[
     ("EngineVersion", "ENGINE VERSION"),
 ];
 
-/// Prints the list.
+/// Prints the list of nodes.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     let known = ["id", "label", "node.label", "membership", "role", "name"];
-    let given = Given::parse(&flags.filter, &known)?;
+    let given = ParsedFilters::parse(&flags.filter, &known)?;
     let roles = given.choices(
         "role",
         &[("worker", NodeRole::Worker), ("manager", NodeRole::Manager)],
     )?;
-    // Whoever has a certificate is accepted; nobody waits for it.
+    // Every node with a certificate is accepted, so no node is ever pending.
     let members = given.choices("membership", &[("accepted", true), ("pending", false)])?;
     let own = daemon.info().await?.node_id;
     let request = ListNodesRequest {
@@ -87,14 +87,14 @@ fn row(node: &Node, own: &str) -> Row {
             } else {
                 match manager.reachability() {
                     Reachability::Unknown => "Unknown".to_owned(),
-                    other => capital(json::reachability(other)),
+                    other => capitalize(json::reachability(other)),
                 }
             }
         });
     Row::new([
         (
             "Availability",
-            capital(json::availability(spec.availability())),
+            capitalize(json::availability(spec.availability())),
         ),
         ("EngineVersion", description.engine_version.clone()),
         ("Hostname", description.hostname.clone()),
@@ -102,11 +102,11 @@ fn row(node: &Node, own: &str) -> Row {
         ("ManagerStatus", manager),
     ])
     .with("Self", Value::Bool(node.id == own))
-    .with("Status", capital(json::node_state(status.state())).into())
+    .with("Status", capitalize(json::node_state(status.state())).into())
     .with_labels(spec.annotations.unwrap_or_default().labels)
 }
 
-/// Sorts "h2" before "h10": digits count as numbers.
+/// Returns a key for natural sort order, in which "h2" comes before "h10".
 fn natural(text: &str) -> Vec<(String, u64)> {
     let mut parts = Vec::new();
     let mut rest = text;
@@ -132,14 +132,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hostnames_are_sorted_as_people_count() {
+    fn hostnames_sort_in_natural_order() {
         let mut names = ["h10", "h2", "a", "h1b", "h1"];
         names.sort_by_cached_key(|name| natural(name));
         assert_eq!(names, ["a", "h1", "h1b", "h2", "h10"]);
     }
 
     #[test]
-    fn the_leader_and_the_node_asked_are_marked() {
+    fn the_leader_and_the_local_node_are_marked() {
         let node = Node {
             id: "abc".to_owned(),
             description: Some(NodeDescription {

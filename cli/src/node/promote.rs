@@ -7,15 +7,15 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// The nodes whose role changes.
+/// The arguments of `promote` and `demote`.
 #[derive(clap::Args, Debug)]
 pub struct Nodes {
-    /// The nodes
+    /// Node names or IDs
     #[arg(required = true)]
     nodes: Vec<String>,
 }
 
-/// Makes managers of workers.
+/// Promotes workers to managers.
 pub async fn promote(nodes: Nodes, daemon: &Daemon) -> Result {
     set(nodes, daemon, NodeRole::Manager, |node, changed| {
         if changed {
@@ -27,7 +27,7 @@ pub async fn promote(nodes: Nodes, daemon: &Daemon) -> Result {
     .await
 }
 
-/// Makes workers of managers.
+/// Demotes managers to workers.
 pub async fn demote(nodes: Nodes, daemon: &Daemon) -> Result {
     set(nodes, daemon, NodeRole::Worker, |node, changed| {
         if changed {

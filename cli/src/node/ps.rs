@@ -6,7 +6,7 @@ use swarm_proto::v1::ListTasksRequest;
 
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::tasks::{self, TaskList};
 
 /// List tasks running on one or more nodes, defaults to current node
@@ -14,13 +14,13 @@ use crate::tasks::{self, TaskList};
 pub struct Ps {
     #[command(flatten)]
     list: TaskList,
-    /// The nodes
+    /// Node names or IDs
     nodes: Vec<String>,
 }
 
-/// Prints the list.
+/// Prints the tasks of the nodes.
 pub async fn run(flags: Ps, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.list.filter, tasks::FILTERS)?;
+    let given = ParsedFilters::parse(&flags.list.filter, tasks::FILTERS)?;
     let own = vec!["self".to_owned()];
     let mut nodes = Vec::new();
     for reference in if flags.nodes.is_empty() {

@@ -12,12 +12,12 @@ pub struct Rm {
     /// Force remove a node from the swarm
     #[arg(short, long)]
     force: bool,
-    /// The nodes
+    /// Node names or IDs
     #[arg(required = true)]
     nodes: Vec<String>,
 }
 
-/// Removes each, and goes on after one that cannot be removed.
+/// Removes each node, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     removal::each(&flags.nodes, async |reference: String| {
         let request = RemoveNodeRequest {

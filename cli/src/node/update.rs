@@ -22,11 +22,11 @@ pub struct Update {
     /// Remove a node label if exists
     #[arg(long)]
     label_rm: Vec<String>,
-    /// The node
+    /// Node name or ID
     node: String,
 }
 
-/// Reads "active", "pause" or "drain".
+/// Parses "active", "pause" or "drain".
 pub fn availability(text: &str) -> std::result::Result<NodeAvailability, String> {
     match text {
         "active" => Ok(NodeAvailability::Active),
@@ -48,7 +48,7 @@ fn role(text: &str) -> std::result::Result<NodeRole, String> {
     }
 }
 
-/// Changes what is given.
+/// Updates the settings named by the flags.
 pub async fn run(flags: Update, daemon: &Daemon) -> Result {
     change(daemon, &flags.node, |old| changed(old, &flags).map(Some)).await?;
     output::line(&flags.node)
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_named_changes() {
+    fn only_the_given_settings_change() {
         let flags = Update {
             availability: Some("drain".to_owned()),
             label_add: vec!["zone=b".to_owned(), "flag".to_owned()],
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_words_are_named() {
+    fn errors_quote_the_invalid_value() {
         assert!(availability("sleepy").unwrap_err().contains("sleepy"));
         assert!(role("king").unwrap_err().contains("king"));
     }

@@ -1,4 +1,4 @@
-//! What is different between two objects in Docker's JSON, for people. Pure.
+//! Describes the differences between two objects in Docker's JSON, in readable form. Pure.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use serde_json::Value;
 use super::human::show_duration;
 use crate::tasks::shown_image;
 
-/// Characters of a change that is shown with its values.
+/// Maximum length of a change shown with its values, in characters. Longer ones show only the name.
 const CHANGE_MAX: usize = 80;
-/// Fields that are times, in nanoseconds.
+/// Fields that hold durations in nanoseconds.
 const TIMES: [&str; 8] = [
     "Delay",
     "Interval",
@@ -21,7 +21,7 @@ const TIMES: [&str; 8] = [
     "Window",
 ];
 
-/// The fields that differ, each with what it was and is where that is short.
+/// Appends each differing field to `found`, with its old and new values if they are short.
 pub fn differences(old: &Value, new: &Value, name: &str, found: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(before), Value::Object(after)) => {
@@ -52,7 +52,7 @@ pub fn differences(old: &Value, new: &Value, name: &str, found: &mut Vec<String>
     }
 }
 
-/// "old → new", or what a list has lost and gained; nothing for what is no text.
+/// Formats "old → new", or a list's removed and added items. `None` if the values cannot be shown.
 fn change(name: &str, old: &Value, new: &Value) -> Option<String> {
     let text = |value: &Value| match value {
         Value::String(image) if name == "Image" => Some(shown_image(image, false)),
@@ -71,7 +71,7 @@ fn change(name: &str, old: &Value, new: &Value) -> Option<String> {
         _ => None,
     };
     if let (Some(old), Some(new)) = (text(old), text(new)) {
-        // Only the digest of an image may be another.
+        // The texts are equal if only the image's digest differs.
         return (old != new).then(|| format!("{old} → {new}"));
     }
     let (old, new): (Vec<String>, Vec<String>) = (list(old)?, list(new)?);

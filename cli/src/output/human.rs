@@ -1,10 +1,10 @@
-//! Times, durations, sizes and shares of a processor, as people write and read them. Pure.
+//! Parses and formats times, durations, sizes and CPU counts in human-readable form.
 
 use std::time::Duration;
 
 use prost_types::Timestamp;
 
-/// "12 seconds", "About a minute", "3 weeks".
+/// Formats an approximate duration as Docker does: "12 seconds", "About a minute", "3 weeks".
 pub fn duration(span: Duration) -> String {
     let seconds = span.as_secs();
     let minutes = seconds / 60;
@@ -24,13 +24,13 @@ pub fn duration(span: Duration) -> String {
     }
 }
 
-/// "12 seconds ago", seen from `now` (since the Unix epoch).
+/// Formats the time elapsed until `now` (since the Unix epoch), e.g. "12 seconds ago".
 pub fn ago(at: Option<&Timestamp>, now: Duration) -> String {
     let at = at.map_or(Duration::ZERO, since_epoch);
     format!("{} ago", duration(now.saturating_sub(at)).to_lowercase())
 }
 
-/// A stored time, since the Unix epoch.
+/// Converts a timestamp into the time since the Unix epoch.
 pub fn since_epoch(at: &Timestamp) -> Duration {
     let seconds = u64::try_from(at.seconds).unwrap_or(0);
     Duration::new(
@@ -39,14 +39,14 @@ pub fn since_epoch(at: &Timestamp) -> Duration {
     )
 }
 
-/// The machine's clock, since the Unix epoch.
+/// Returns the current time since the Unix epoch.
 pub fn now() -> Duration {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default()
 }
 
-/// "2026-11-23T17:11:05.72Z"
+/// Formats a timestamp as RFC 3339, e.g. "2026-11-23T17:11:05.72Z".
 pub fn rfc3339(at: Option<&Timestamp>) -> String {
     let at = at.copied().unwrap_or_default();
     jiff::Timestamp::new(at.seconds, at.nanos)
@@ -54,7 +54,7 @@ pub fn rfc3339(at: Option<&Timestamp>) -> String {
         .unwrap_or_default()
 }
 
-/// Reads a point in time: RFC 3339, seconds since 1970, a duration before `now`, or the time of day that was last.
+/// Parses a point in time: RFC 3339, Unix seconds, a duration before `now`, or a time of day.
 pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
     if let Ok(span) = parse_duration(text) {
         let at = now.saturating_sub(span);
@@ -66,12 +66,12 @@ pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
     if let Ok(seconds) = text.parse::<i64>() {
         return Ok(Timestamp { seconds, nanos: 0 });
     }
-    // Without a zone it is meant here.
+    // A date and time without a zone is local time.
     let local = || {
         let at: jiff::civil::DateTime = text.parse().ok()?;
         Some(at.to_zoned(jiff::tz::TimeZone::system()).ok()?.timestamp())
     };
-    // "03:14": the last time that it was so late.
+    // A time of day such as "03:14" means its most recent occurrence.
     let clock = || {
         let time: jiff::civil::Time = text.parse().ok()?;
         let now = jiff::Timestamp::new(i64::try_from(now.as_secs()).ok()?, 0).ok()?;
@@ -95,22 +95,22 @@ pub fn parse_time(text: &str, now: Duration) -> Result<Timestamp, String> {
     })
 }
 
-/// Reads a duration: "10s", "1m30s", "1.5h", "0".
+/// Parses a Go duration: "10s", "1m30s", "1.5h", "0".
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("time: invalid duration {text:?}");
+    let invalid = || format!("time: invalid duration {text:?}");
     if text == "0" {
         return Ok(Duration::ZERO);
     }
     let mut rest = text;
     let mut total = 0.0;
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     while !rest.is_empty() {
         let digits = rest
             .find(|c: char| !c.is_ascii_digit() && c != '.')
             .ok_or_else(|| format!("time: missing unit in duration {text:?}: as in 5s or 1m30s"))?;
-        let number: f64 = rest[..digits].parse().map_err(|_| wrong())?;
+        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
         let unit = rest
             .find(|c: char| c.is_ascii_digit() || c == '.')
@@ -123,18 +123,18 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
                 "ms" => 1e-3,
                 "us" | "µs" => 1e-6,
                 "ns" => 1e-9,
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
         rest = &rest[unit..];
     }
-    // Longer than any life of a cluster, and what a protobuf duration can say.
+    // About 31 years: longer than any cluster lives, and within the range of a protobuf duration.
     if total > 1e9 {
-        return Err(wrong());
+        return Err(invalid());
     }
     Ok(Duration::from_nanos((total * 1e9).round() as u64))
 }
 
-/// "1m30s", "5s", "250ms"
+/// Formats a duration as Go does: "1m30s", "5s", "250ms".
 pub fn show_duration(span: Duration) -> String {
     if span.is_zero() {
         return "0s".to_owned();
@@ -152,17 +152,17 @@ pub fn show_duration(span: Duration) -> String {
     }
 }
 
-/// Reads a size: "512m", "1.5GiB", "100" (bytes).
+/// Parses a size into bytes: "512m", "1.5GiB", "100".
 pub fn parse_size(text: &str) -> Result<i64, String> {
     swarm_proto::size::parse(text).ok_or_else(|| format!("invalid size: '{text}'"))
 }
 
-/// "512MiB"
+/// Formats a size in binary units, e.g. "512MiB".
 pub fn show_size(bytes: i64) -> String {
     swarm_proto::size::show(bytes)
 }
 
-/// "1.2MB": a thousand at a time, with three digits that count.
+/// Formats a size in decimal units with three significant digits, e.g. "1.23MB".
 pub fn show_decimal(bytes: i64) -> String {
     let mut number = bytes as f64;
     let mut units = ["B", "kB", "MB", "GB", "TB", "PB"].into_iter();
@@ -185,7 +185,7 @@ pub fn show_decimal(bytes: i64) -> String {
     format!("{text}{unit}")
 }
 
-/// Reads processors: "1.5" as billionths.
+/// Parses a CPU count such as "1.5" into nano-CPUs.
 pub fn parse_cpus(text: &str) -> Result<i64, String> {
     let cpus: f64 = text
         .parse()
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_on_disk_have_three_digits_that_count() {
+    fn decimal_sizes_have_three_significant_digits() {
         for (bytes, text) in [
             (0, "0B"),
             (999, "999B"),
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_read_as_people_say_them() {
+    fn durations_are_approximated_as_in_docker() {
         for (seconds, text) in [
             (0, "Less than a second"),
             (1, "1 second"),
@@ -247,8 +247,8 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
         }
-        for wrong in ["", "5", "s", "1x", "1m2", "-5s", "99999999999999h"] {
-            assert!(parse_duration(wrong).is_err(), "{wrong}");
+        for invalid in ["", "5", "s", "1x", "1m2", "-5s", "99999999999999h"] {
+            assert!(parse_duration(invalid).is_err(), "{invalid}");
         }
         for (millis, text) in [
             (0, "0s"),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_day_is_the_last_one() {
+    fn a_time_of_day_is_its_most_recent_occurrence() {
         let now = Duration::from_secs(1_700_000_000);
         let day = 24 * 3600;
         for text in ["00:00", "03:14", "23:59:59"] {
@@ -286,15 +286,15 @@ mod tests {
         ] {
             assert_eq!(parse_size(text), Ok(bytes));
         }
-        for wrong in ["", "m", "1x", "-1", "1..2", "99999p"] {
-            assert!(parse_size(wrong).is_err(), "{wrong}");
+        for invalid in ["", "m", "1x", "-1", "1..2", "99999p"] {
+            assert!(parse_size(invalid).is_err(), "{invalid}");
         }
         assert_eq!(show_size(512 << 20), "512MiB");
         assert_eq!(show_size(3 << 29), "1.5GiB");
     }
 
     #[test]
-    fn processors_are_billionths() {
+    fn cpus_are_parsed_as_nano_cpus() {
         assert_eq!(parse_cpus("0.5"), Ok(500_000_000));
         assert!(parse_cpus("many").is_err());
         assert!(parse_cpus("NaN").is_err());

@@ -1,4 +1,4 @@
-//! Objects in the shape of the Docker Engine API's JSON, as `inspect` shows them. Pure.
+//! Converts objects into the Docker Engine API's JSON, as `inspect` prints them. Pure.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_types::Timestamp;
@@ -15,7 +15,7 @@ use swarm_proto::v1::{
 
 use super::human::rfc3339;
 
-/// Keys in order; those without a value are left out, as Go's `omitempty` does.
+/// A builder for a JSON object that keeps key order and can omit empty values (Go's `omitempty`).
 struct Fields(Map<String, Value>);
 
 impl Fields {
@@ -23,13 +23,13 @@ impl Fields {
         Self(Map::new())
     }
 
-    /// Always there.
+    /// Adds a field unconditionally.
     fn put(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.0.insert(key.to_owned(), value.into());
         self
     }
 
-    /// Left out when empty, zero, false or null.
+    /// Adds a field unless it is empty, zero, false or null.
     fn some(self, key: &str, value: impl Into<Value>) -> Self {
         let value = value.into();
         let empty = match &value {
@@ -70,7 +70,7 @@ fn nanos(span: Option<&prost_types::Duration>) -> Value {
     })
 }
 
-/// A secret or a config. What it holds is in base64, if it may be read back.
+/// Converts a secret or a config. The data is included, in base64, if the manager returned it.
 pub fn file(id: &str, meta: Option<&Meta>, spec: &FileSpec) -> Value {
     let annotations = spec.annotations.clone().unwrap_or_default();
     let mut fields = Fields::new()
@@ -102,7 +102,7 @@ fn file_references(files: &[FileReference], kind: &str) -> Vec<Value> {
     shown.collect()
 }
 
-/// A node.
+/// Converts a node.
 pub fn node(node: &Node) -> Value {
     let spec = node.spec.clone().unwrap_or_default();
     let annotations = spec.annotations.clone().unwrap_or_default();
@@ -156,7 +156,7 @@ pub fn node(node: &Node) -> Value {
     fields.done()
 }
 
-/// What other programs of the node listen at: "8080/tcp: nginx (812)".
+/// Formats the ports that other programs on the node listen on, e.g. "8080/tcp: nginx (812)".
 fn taken_ports(taken: &[TakenPort]) -> Value {
     let line = |port: &TakenPort| {
         let at = Some(&port.address).filter(|at| !at.is_empty());
@@ -171,7 +171,7 @@ fn taken_ports(taken: &[TakenPort]) -> Value {
     taken.iter().map(line).collect()
 }
 
-/// "worker", "manager"
+/// Returns Docker's name for a node role.
 pub fn role(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Worker => "worker",
@@ -179,7 +179,7 @@ pub fn role(role: NodeRole) -> &'static str {
     }
 }
 
-/// "active", "pause", "drain"
+/// Returns Docker's name for a node availability.
 pub fn availability(availability: NodeAvailability) -> &'static str {
     match availability {
         NodeAvailability::Active => "active",
@@ -188,7 +188,7 @@ pub fn availability(availability: NodeAvailability) -> &'static str {
     }
 }
 
-/// "ready", "down", "unknown", "disconnected"
+/// Returns Docker's name for a node state.
 pub fn node_state(state: NodeState) -> &'static str {
     match state {
         NodeState::Unknown => "unknown",
@@ -198,7 +198,7 @@ pub fn node_state(state: NodeState) -> &'static str {
     }
 }
 
-/// "reachable", "unreachable", "unknown"
+/// Returns Docker's name for a manager's reachability.
 pub fn reachability(reachability: Reachability) -> &'static str {
     match reachability {
         Reachability::Unknown => "unknown",
@@ -223,7 +223,7 @@ fn resources(resources: Option<&Resources>) -> Value {
         .done()
 }
 
-/// A service.
+/// Converts a service.
 pub fn service(service: &Service) -> Value {
     let mut fields = head(&service.id, service.meta.as_ref()).put(
         "Spec",
@@ -267,7 +267,7 @@ pub fn service(service: &Service) -> Value {
     fields.done()
 }
 
-/// "updating", "paused", "completed", "rollback_started"…
+/// Returns Docker's name for an update state.
 pub fn update_state(state: UpdateState) -> &'static str {
     match state {
         UpdateState::Unspecified => "",
@@ -348,7 +348,7 @@ fn usage(usage: Option<Usage>) -> Value {
 }
 
 fn update_config(config: &UpdateConfig) -> Value {
-    // Through its text: `f64::from` makes 0.10000000149011612 of 0.1.
+    // Convert through a string: `f64::from` turns 0.1 into 0.10000000149011612.
     let ratio: f64 = (config.max_failure_ratio.to_string().parse()).unwrap_or_default();
     Fields::new()
         .put("Parallelism", config.parallelism)
@@ -489,7 +489,7 @@ fn health(config: &HealthConfig) -> Value {
         .done()
 }
 
-/// "bind", "volume", "tmpfs"
+/// Returns Docker's name for a mount type.
 pub fn mount_type(kind: MountType) -> &'static str {
     match kind {
         MountType::Bind => "bind",
@@ -498,7 +498,7 @@ pub fn mount_type(kind: MountType) -> &'static str {
     }
 }
 
-/// A mount.
+/// Converts a mount.
 pub fn mount(mount: &Mount) -> Value {
     let recursive = mount.bind_recursive.as_str();
     let bind = Fields::new()
@@ -562,7 +562,7 @@ fn requirements(spec: &TaskSpec) -> Value {
         .done()
 }
 
-/// "any", "none", "on-failure"
+/// Returns Docker's name for a restart condition.
 pub fn restart_condition(condition: RestartCondition) -> &'static str {
     match condition {
         RestartCondition::Any => "any",
@@ -602,7 +602,7 @@ fn placement(placement: &Placement) -> Value {
         .done()
 }
 
-/// "vip", "dnsrr"
+/// Returns Docker's name for an endpoint mode.
 pub fn endpoint_mode(mode: EndpointMode) -> &'static str {
     match mode {
         EndpointMode::Vip => "vip",
@@ -610,7 +610,7 @@ pub fn endpoint_mode(mode: EndpointMode) -> &'static str {
     }
 }
 
-/// "ingress", "host"
+/// Returns Docker's name for a publish mode.
 pub fn publish_mode(mode: PublishMode) -> &'static str {
     match mode {
         PublishMode::Ingress => "ingress",
@@ -657,7 +657,7 @@ fn endpoint(endpoint: &Endpoint) -> Value {
         .done()
 }
 
-/// A network of the cluster; with services and peers when they were asked for.
+/// Converts a swarm network with its peers and, if `verbose`, its services.
 pub fn network(detail: &NetworkDetail, verbose: bool) -> Value {
     let network = detail.network.clone().unwrap_or_default();
     let mut fields = network_fields(&network);
@@ -745,7 +745,7 @@ fn network_fields(network: &Network) -> Fields {
         .put("Labels", json!(annotations.labels))
 }
 
-/// A network as one node holds it.
+/// Converts a network as reported by one node.
 pub fn local_network(local: &LocalNetwork) -> Value {
     if let Some(network) = &local.network {
         return network_fields(network).done();

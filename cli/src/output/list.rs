@@ -1,4 +1,5 @@
-//! Lists: a table by default; `--format json`, a template, or `table …`; IDs with `--quiet`.
+//! Prints the results of `ls` and `inspect` commands: as a table, as JSON, through a `--format`
+//! template, or as IDs only.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use super::template::{LABELS, Template};
 use super::{Text, print, value};
 use crate::failure::{Failure, Result};
 
-/// How a list is shown.
+/// The output flags of list commands.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Format {
     /// Only display IDs
@@ -20,10 +21,10 @@ pub struct Format {
     pub format: Option<String>,
 }
 
-/// The columns of a kind of list: field, header.
+/// The columns of a table, as pairs of field name and header.
 pub type Columns = &'static [(&'static str, &'static str)];
 
-/// One row: fields by name; those of the columns and perhaps more.
+/// One row of a list. It may have more fields than the default table has columns.
 #[derive(Clone, Debug)]
 pub struct Row {
     fields: Map<String, Value>,
@@ -31,7 +32,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// A row of text fields.
+    /// Creates a row of string fields.
     pub fn new<const N: usize>(fields: [(&str, String); N]) -> Self {
         Self {
             fields: fields
@@ -42,7 +43,7 @@ impl Row {
         }
     }
 
-    /// With the object's labels: `Labels` as text, and for `.Label "key"`.
+    /// Adds the object's labels, both as the `Labels` field and for `.Label "key"` in templates.
     pub fn with_labels(mut self, labels: BTreeMap<String, String>) -> Self {
         let text: Vec<_> = labels
             .iter()
@@ -54,7 +55,7 @@ impl Row {
         self
     }
 
-    /// With a field that is no text.
+    /// Adds a field of any JSON type.
     pub fn with(mut self, name: &str, value: Value) -> Self {
         self.fields.insert(name.to_owned(), value);
         self
@@ -71,12 +72,12 @@ impl Row {
     }
 }
 
-/// Prints rows in the format asked for. In a table, `shown` may change a cell (the star of `node ls`).
+/// Prints rows in the requested format. A table marks the row whose `Self` field is true with "*".
 pub fn show(format: &Format, columns: Columns, rows: &[Row]) -> Result {
     print(&render(format, columns, rows).map_err(Failure::Plain)?)
 }
 
-/// The text of a list.
+/// Formats rows in the requested format.
 pub fn render(
     format: &Format,
     columns: Columns,
@@ -123,7 +124,7 @@ pub fn render(
                 for row in rows {
                     lines.push(template.render(&row.template_data())?);
                 }
-                // The fields are escaped: line feeds and tabs are the template's own.
+                // Fields are escaped, so any line feeds and tabs come from the template itself.
                 let cells = |line: &str| line.split('\t').map(str::to_owned).collect();
                 let lines = lines.iter().flat_map(|text| text.split('\n'));
                 Ok(table(lines.map(cells).collect()))
@@ -141,17 +142,17 @@ pub fn render(
     }
 }
 
-/// Columns aligned to the left, three spaces between them.
+/// Formats a table with left-aligned columns, three spaces apart.
 pub fn table(mut rows: Vec<Vec<String>>) -> Text {
-    // Before measuring: an escape is wider than its character.
+    // Escape before measuring: an escape sequence is wider than the character it replaces.
     for cell in rows.iter_mut().flatten() {
         *cell = escape(cell).into_owned();
     }
     let mut widths: Vec<usize> = Vec::new();
     for row in &rows {
-        for (place, cell) in row.iter().enumerate() {
+        for (position, cell) in row.iter().enumerate() {
             let width = cell.chars().count();
-            match widths.get_mut(place) {
+            match widths.get_mut(position) {
                 Some(widest) => *widest = width.max(*widest),
                 None => widths.push(width),
             }
@@ -160,10 +161,10 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
     let mut text = Text::new();
     for row in &rows {
         let mut line = String::new();
-        for (place, cell) in row.iter().enumerate() {
+        for (position, cell) in row.iter().enumerate() {
             line.push_str(cell);
-            if place + 1 < row.len() {
-                let fill = widths[place] - cell.chars().count() + 3;
+            if position + 1 < row.len() {
+                let fill = widths[position] - cell.chars().count() + 3;
                 line.push_str(&" ".repeat(fill));
             }
         }
@@ -172,8 +173,8 @@ pub fn table(mut rows: Vec<Vec<String>>) -> Text {
     text
 }
 
-/// Prints what `inspect` found: a JSON array indented by four spaces, or a
-/// template's text for each object. Then the sentences about what was not found.
+/// Prints the result of `inspect`: a JSON array indented by four spaces, or the template's output
+/// for each object. Then reports the errors in `missing`.
 pub fn inspected(format: Option<&str>, found: &[Value], missing: &[String]) -> Result {
     match format {
         None | Some("" | "json") => {
@@ -194,7 +195,7 @@ pub fn inspected(format: Option<&str>, found: &[Value], missing: &[String]) -> R
     finish(missing)
 }
 
-/// Ends with exit status 1 if there is something to say.
+/// Prints the errors, and fails with exit status 1 if there are any.
 pub fn finish(errors: &[String]) -> Result {
     for error in errors {
         super::warn(error);
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_asked_has_a_star() {
+    fn the_local_node_has_a_star() {
         let row = |id: &str, own| {
             Row::new([("ID", id.to_owned()), ("Name", "n".to_owned())])
                 .with("Self", Value::Bool(own))

@@ -1,6 +1,7 @@
-//! Go's templates, as people use them with `--format`. Pure.
+//! An interpreter for the subset of Go templates used with `--format`. Pure.
 //!
-//! Written here: the crate for them, gtmpl, goes through maps in a random order and always runs the `else` of a `range`.
+//! The gtmpl crate is not used because it iterates over maps in random order and always runs the
+//! `else` branch of a `range`.
 
 mod functions;
 mod parse;
@@ -21,9 +22,9 @@ pub struct Template {
 enum Node {
     Text(String),
     Show(Pipeline),
-    /// `{{$a := …}}`, and `{{$a = …}}` for what is there already.
+    /// A declaration `{{$a := …}}` or an assignment `{{$a = …}}`.
     Set(String, Pipeline),
-    /// The names that the value gets, the condition, then, else.
+    /// The declared variables, the condition, the `if` branch and the `else` branch.
     If(Vec<String>, Pipeline, Vec<Node>, Vec<Node>),
     With(Vec<String>, Pipeline, Vec<Node>, Vec<Node>),
     Range(Vec<String>, Pipeline, Vec<Node>, Vec<Node>),
@@ -44,12 +45,13 @@ enum Part {
     Function(String),
 }
 
-/// Nodes that one object may lead through: ranges inside ranges multiply.
+/// Maximum number of nodes executed for one object, since nested ranges multiply.
 const STEPS_MAX: usize = 100_000;
-/// Bytes of the text for one object, and of a variable: one that is joined to itself grows fast.
+/// Maximum size of one object's output and of a variable, in bytes. Appending a variable to itself
+/// grows it exponentially.
 const TEXT_MAX: usize = 16 << 20;
 
-/// What a template sees while it is rendered.
+/// The state of one rendering: variables, step count and output.
 struct Scope {
     variables: Vec<(String, Value)>,
     steps: usize,
@@ -57,8 +59,8 @@ struct Scope {
 }
 
 impl Template {
-    /// Parses a template. In one `for_list`, a missing field is an error and the fields that are shown
-    /// are escaped. Otherwise, as in `inspect`, it shows as `<no value>` and fields are unchanged.
+    /// Parses a template. With `for_list`, a missing field is an error and printed fields are
+    /// escaped. Otherwise, as in `inspect`, it prints as `<no value>` and fields are unchanged.
     pub fn parse(text: &str, for_list: bool) -> Result<Self, String> {
         Ok(Self {
             nodes: parse::template(text)?,
@@ -66,7 +68,7 @@ impl Template {
         })
     }
 
-    /// The text for one object.
+    /// Renders the template for one object.
     pub fn render(&self, data: &Value) -> Result<String, String> {
         let mut scope = Scope {
             variables: vec![(String::new(), data.clone())],
@@ -77,7 +79,7 @@ impl Template {
         Ok(scope.out)
     }
 
-    /// The paths at the top level, for the header of `table …`.
+    /// Renders the header of `table …`, replacing each top-level field with its column title.
     pub fn header(&self, name: &dyn Fn(&str) -> String) -> String {
         let title = |node: &Node| match node {
             Node::Text(text) => text.clone(),
@@ -92,7 +94,7 @@ impl Template {
         for node in nodes {
             scope.steps += 1;
             if scope.steps > STEPS_MAX || scope.out.len() > TEXT_MAX {
-                return Err("template: too much to show".to_owned());
+                return Err("template: output or step limit exceeded".to_owned());
             }
             match node {
                 Node::Text(text) => scope.out.push_str(text),
@@ -129,7 +131,7 @@ impl Template {
                     let items: Vec<(Value, Value)> = match self.value(pipeline, dot, scope)? {
                         Value::Array(items) => {
                             let numbered = items.into_iter().enumerate();
-                            numbered.map(|(place, item)| (place.into(), item)).collect()
+                            numbered.map(|(position, item)| (position.into(), item)).collect()
                         }
                         Value::Object(map) => map
                             .into_iter()
@@ -153,7 +155,7 @@ impl Template {
         Ok(())
     }
 
-    /// Runs a block in which these names have these values.
+    /// Runs a block with the variables `names` bound to `values`.
     fn inside<const N: usize>(
         &self,
         names: &[String],
@@ -174,7 +176,8 @@ impl Template {
         self.evaluate(pipeline, dot, scope, false)
     }
 
-    /// With `escaping`, the data is escaped as it is read, so the template's own tabs and line feeds stay.
+    /// Evaluates a pipeline. With `escaping`, data is escaped as it is read, so the template's own
+    /// tabs and line feeds are preserved.
     fn evaluate(
         &self,
         pipeline: &Pipeline,
@@ -182,13 +185,13 @@ impl Template {
         scope: &Scope,
         escaping: bool,
     ) -> Result<Value, String> {
-        // What goes into `json` is not escaped: JSON values pass unchanged.
+        // The input of `json` is not escaped, so that JSON values stay unchanged.
         let last_json = pipeline.iter().rposition(
             |command| matches!(command.first(), Some(Part::Function(name)) if name == "json"),
         );
         let mut piped: Option<Value> = None;
-        for (place, command) in pipeline.iter().enumerate() {
-            let escaping = escaping && last_json.is_none_or(|json| place > json);
+        for (position, command) in pipeline.iter().enumerate() {
+            let escaping = escaping && last_json.is_none_or(|json| position > json);
             let (first, args) = command
                 .split_first()
                 .ok_or("template parsing error: missing value for command")?;
@@ -273,10 +276,10 @@ fn escaped_if(escaping: bool, value: Value) -> Value {
     }
 }
 
-/// The field of a list's row that has its labels as a map, for `.Label`. No part of what is shown.
+/// The hidden field of a row that holds its labels as a map, for `.Label`. It is never printed.
 pub const LABELS: &str = "_labels";
 
-/// The last name of the first field that a pipeline speaks of.
+/// Returns the last path component of the first field in a pipeline.
 fn field(pipeline: &Pipeline) -> Option<&str> {
     pipeline.iter().flatten().find_map(|part| match part {
         Part::Field(path) | Part::Variable(_, path) => path.last().map(String::as_str),
@@ -297,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_is_understood() {
+    fn common_templates_render() {
         let data = json!({
             "ID": "abc", "Spec": {"Name": "web", "Labels": {"a": "b"}}, "N": 3,
             "VIPs": [{"Addr": "10.0.0.2/24"}, {"Addr": "10.0.1.2/24"}], "None": [], "_labels": {"k": "v"},
@@ -359,8 +362,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_said() {
-        for wrong in [
+    fn invalid_templates_are_rejected() {
+        for invalid in [
             "{{.A",
             "{{}}",
             "{{nonsense .A}}",
@@ -377,7 +380,7 @@ mod tests {
             "{{index .A 1}}",
             "{{lt 1 \"a\"}}",
         ] {
-            assert!(render(wrong, &json!({})).is_err(), "{wrong}");
+            assert!(render(invalid, &json!({})).is_err(), "{invalid}");
         }
         let strict = Template::parse("{{.Nope}}", true).unwrap();
         let error = strict.render(&json!({"ID": "x"})).unwrap_err();

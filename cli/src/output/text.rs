@@ -5,7 +5,7 @@ use std::ops::Deref;
 
 use swarm_text::{escape, escape_keeping_layout};
 
-/// Output in which every control character was put there by the CLI. [`super::print`] accepts nothing else.
+/// Output whose control characters all come from the CLI. [`super::print`] accepts nothing else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text(String);
 
@@ -15,7 +15,7 @@ impl Text {
         Self::default()
     }
 
-    /// Wraps text whose line feeds and tabs are meant: a constant, JSON, YAML, a file's contents.
+    /// Wraps text whose line feeds and tabs are intended: a constant, JSON, YAML or file contents.
     /// User-supplied fields belong in [`Text::line`] instead.
     pub fn document(text: &str) -> Self {
         Self(escape_keeping_layout(text).into_owned())

@@ -15,21 +15,23 @@ use crate::output;
 use crate::output::human::{parse_duration, show_duration};
 use crate::terminal;
 
-/// Write the state of the swarm, with its secrets and keys, into a sealed file; without a path, show the schedule
+/// Back up the swarm state, including secrets and keys, to an encrypted file; without PATH, show
+/// the backup schedule
 #[derive(clap::Args, Debug)]
 pub struct Backup {
-    /// From now on every manager writes one so often into the directory PATH of its host (e.g. "6h")
+    /// Schedule backups at this interval (e.g. "6h"); each manager writes to its local directory
+    /// PATH
     #[arg(long, value_parser = parse_duration, requires = "path")]
     every: Option<Duration>,
-    /// With --every: how many of each manager's files stay
+    /// Number of scheduled backups to keep on each manager
     #[arg(long, default_value_t = 14, requires = "every")]
     keep: u32,
-    /// End the schedule; the files stay
+    /// Disable scheduled backups; existing files are kept
     #[arg(long, conflicts_with = "path")]
     off: bool,
     #[command(flatten)]
     passphrase: Passphrase,
-    /// The file, or "-" for standard output
+    /// Output file, "-" for STDOUT, or a directory with --every
     path: Option<PathBuf>,
 }
 
@@ -63,7 +65,7 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
         dir, every, keep, ..
     }) = schedule
     else {
-        return output::line("No backups are scheduled. `swarm backup FILE` makes one now.");
+        return output::line("No backups are scheduled. Run `swarm backup FILE` to create one now.");
     };
     let every = show_duration(
         every
@@ -71,7 +73,7 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
             .unwrap_or_default(),
     );
     output::line(&format!(
-        "Each manager writes a backup into {dir} every {every}, and keeps {keep}. `swarm status` says when one fails."
+        "Each manager writes a backup into {dir} every {every}, and keeps {keep}. `swarm status` reports failed backups."
     ))
 }
 
@@ -81,24 +83,24 @@ async fn write(path: &Path, passphrase: String, daemon: &Daemon) -> Result {
         .backup(BackupRequest { passphrase })
         .await?
         .into_inner();
-    let mut sealed = Vec::new();
+    let mut encrypted = Vec::new();
     while let Some(chunk) = chunks.message().await? {
         if !chunk.warning.is_empty() {
             output::warn(&format!("WARNING: {}", chunk.warning));
         }
-        sealed.extend_from_slice(&chunk.data);
+        encrypted.extend_from_slice(&chunk.data);
     }
     if path == Path::new("-") {
-        return terminal::write(&sealed);
+        return terminal::write(&encrypted);
     }
-    replace(path, &sealed).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    replace(path, &encrypted).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     output::line(&format!(
-        "{} has the state of the swarm. What is in volumes is not in it.",
+        "Swarm state saved to {}. Volume data is not included.",
         path.display()
     ))
 }
 
-/// A backup that is there stays whole until the new one is on disk.
+/// Writes the backup atomically. Refuses to overwrite a regular file that is not a backup.
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     // A device, a pipe or a link is written through, not replaced.
     if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
@@ -110,7 +112,7 @@ fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
             .take(BACKUP_MAGIC.len() as u64)
             .read_to_end(&mut head)?;
         if !BACKUP_MAGIC.starts_with(&head) {
-            return Err(io::Error::other("it is there, and is no backup"));
+            return Err(io::Error::other("the file exists and is not a backup"));
         }
     }
     let path = std::path::absolute(path)?;

@@ -10,46 +10,48 @@ use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::output;
 use crate::output::list::table;
-use crate::terminal::ask_secret;
+use crate::terminal::prompt_secret;
 
-const ALONE: &str = "WARNING! This manager will go on alone, and the others become workers. If they still have a quorum somewhere, what they decide is lost.
-A manager that is only locked is not reached either: it needs `swarm unlock`.";
-const GO_BACK: &str = "WARNING! This node becomes the only manager of the state in the kept log. Nodes that follow it lose every change made since.";
-const NOT_ON_AGENTS: &str = "No agent knows these, so set them again: the swarm's settings with autolock, people's certificates, update rules and ranges of replicas,
-and whatever had no task (idle services, jobs, unused networks, secrets and configs). Deploying the stacks again does most of it.
-A lost service starts on any node: if its volumes are still there, constrain it to their node.";
+const SOLE_MANAGER_WARNING: &str = "WARNING! This node will become the only manager, and the other managers will become workers. If they still have a quorum elsewhere, their changes will be lost.
+A locked manager also appears unreachable: run `swarm unlock` on it instead.";
+const RETAINED_LOG_WARNING: &str = "WARNING! This node will become the only manager, with the state in the retained log. Nodes that join it will lose every later change.";
+const NOT_RECOVERED_NOTE: &str = "Agents do not store the following, so configure them again: swarm settings including autolock, client certificates, update policies, autoscaling ranges,
+and objects without a task (idle services, jobs, unused networks, secrets and configs). Redeploying the stacks restores most of them.
+A recreated service can start on any node: if its volumes still exist, constrain it to their node.";
 
-/// Bring back a swarm that has lost its quorum: shows what each manager has, and goes on with this one alone
+/// Recover a swarm that has lost its quorum: show each manager's state, then continue with this
+/// manager alone
 #[derive(clap::Args, Debug)]
 pub struct Recover {
-    /// No manager and no backup is left: become a manager that takes over what the nodes run
+    /// Rebuild the swarm from the tasks running on its nodes, when no manager or backup is left
     #[arg(long, group = "way")]
     from_agents: bool,
-    /// On each node: trust that manager, and hand it what this node holds
+    /// Step 2 of --from-agents, on each node: trust the new manager and send it this node's state
     #[arg(long, group = "way", num_args = 2, value_names = ["TOKEN", "HOST:PORT"], conflicts_with = "dry_run")]
     accept: Vec<String>,
-    /// On that manager, when all nodes have accepted it: adopt what they have handed over
+    /// Step 3 of --from-agents, on the new manager: adopt the state that the nodes have sent
     #[arg(long, group = "way")]
     finish: bool,
     /// Do not adopt this service (name or ID)
     #[arg(long, value_name = "SERVICE", requires = "finish")]
     exclude_service: Vec<String>,
-    /// Ignore everything that this node (hostname or ID) has handed over
+    /// Ignore all state sent by this node (hostname or ID)
     #[arg(long, value_name = "NODE", requires = "finish")]
     exclude_node: Vec<String>,
-    /// Go back to a log that this node kept when a later recovery expelled it; --dry-run alone lists them
+    /// Restore from a Raft log that this node retained when a later recovery expelled it
+    /// (`swarm recover --dry-run` lists them)
     #[arg(long, group = "way", value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     from_log: Option<String>,
-    /// Certificates have expired: renew this manager's, and for an hour those of the other members
+    /// Renew this manager's expired certificate, and let other nodes renew theirs for one hour
     #[arg(long, group = "way")]
     certificates: bool,
-    /// Only show what there is
+    /// Show the current state without changing anything
     #[arg(long, conflicts_with_all = ["from_agents", "certificates"])]
     dry_run: bool,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Go on although there is a quorum, another manager has more, or nodes are missing
+    /// Continue even if a quorum exists, another manager has a newer log, or nodes are missing
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -64,11 +66,11 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             .await?
             .into_inner();
         return output::lines([
-            "This node is a manager with a new root. Containers run on meanwhile. On each other node that is left, run:",
+            "This node is now a manager with a new root CA. Containers keep running. On each remaining node, run:",
             "",
             &format!("    swarm recover --accept {} {}", made.token, made.addr),
             "",
-            "Then, here:",
+            "Then, on this node, run:",
             "",
             "    swarm recover --finish",
             "",
@@ -90,11 +92,11 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
     if flags.certificates {
         recovery.renew_expired(Nothing {}).await?;
         return output::line(
-            "This manager has a new certificate. Members that reach it within an hour get theirs by themselves.",
+            "This manager has a new certificate. Nodes that connect to it within an hour renew theirs automatically.",
         );
     }
     if let Some(name) = flags.from_log.clone() {
-        return go_back(name, flags, daemon).await;
+        return restore_retained_log(name, flags, daemon).await;
     }
     let dry_run = flags.dry_run || !flags.finish;
     match recovery
@@ -113,8 +115,8 @@ pub async fn run(flags: Recover, daemon: &Daemon) -> Result {
             Err(Failure::Lines(text.lines().map(str::to_owned).collect()))
         }
         Err(status) if flags.finish => Err(status.into()),
-        // It gathers nothing.
-        Err(_) => go_on_alone(flags, daemon).await,
+        // This node is not in a `--from-agents` recovery.
+        Err(_) => recover_quorum(flags, daemon).await,
     }
 }
 
@@ -146,11 +148,11 @@ fn show_adopted(found: &Adopted, dry_run: bool) -> Result {
             output::line(&format!("{title}: {line}"))?;
         }
     }
-    output::lines(NOT_ON_AGENTS.lines())
+    output::lines(NOT_RECOVERED_NOTE.lines())
 }
 
-/// Shows what the kept log `name` has, asks, and begins an epoch with it.
-async fn go_back(name: String, flags: Recover, daemon: &Daemon) -> Result {
+/// Shows the contents of the retained log `name`, prompts, and starts a new epoch from it.
+async fn restore_retained_log(name: String, flags: Recover, daemon: &Daemon) -> Result {
     let restore = async |request: RestoreRequest| {
         let response = daemon.recovery().restore(tokio_stream::once(request)).await;
         response.map(tonic::Response::into_inner)
@@ -163,21 +165,21 @@ async fn go_back(name: String, flags: Recover, daemon: &Daemon) -> Result {
     };
     let found = match restore(request.clone()).await {
         Err(status) if status.code() == tonic::Code::PermissionDenied => {
-            request.unlock_key = ask_secret("Unlock key of the kept log: ")?;
+            request.unlock_key = prompt_secret("Unlock key of the retained log: ")?;
             restore(request.clone()).await?
         }
         other => other?,
     };
     output::line(&format!(
-        "The kept log has {}, and the nodes {}.",
+        "The retained log contains {}, and the nodes {}.",
         counted(&found.objects),
         found.nodes.join(" ")
     ))?;
     if flags.dry_run {
         return Ok(());
     }
-    if !(flags.yes || flags.force || output::confirmed(GO_BACK)?) {
-        return Err("Nothing was changed; --yes goes on without the question.".into());
+    if !(flags.yes || flags.force || output::confirmed(RETAINED_LOG_WARNING)?) {
+        return Err("Nothing was changed. Use --yes to skip the confirmation.".into());
     }
     request.dry_run = false;
     let done = restore(request).await?;
@@ -201,7 +203,7 @@ fn row(replica: &Replica) -> Vec<String> {
             "-".to_owned(),
             "-".to_owned(),
             format!(
-                "not reached: {}",
+                "unreachable: {}",
                 error.rsplit(": ").next().unwrap_or(error)
             ),
         ],
@@ -212,7 +214,7 @@ fn row(replica: &Replica) -> Vec<String> {
         .collect()
 }
 
-async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
+async fn recover_quorum(flags: Recover, daemon: &Daemon) -> Result {
     let survey = daemon.recovery().survey(Nothing {}).await;
     let survey = survey.map(tonic::Response::into_inner).map_err(|status| {
         Failure::Lines(vec![
@@ -221,13 +223,13 @@ async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
         ])
     })?;
     for name in &survey.kept_logs {
-        output::line(&format!("Kept log: {name}"))?;
+        output::line(&format!("Retained log: {name}"))?;
     }
     if survey.replicas.is_empty() {
         return match flags.dry_run {
             true => Ok(()),
             false => Err(format!(
-                "{} To go back to a kept log, run `swarm recover --from-log NAME`.",
+                "{} To restore from a retained log, run `swarm recover --from-log NAME`.",
                 survey.objection
             )
             .into()),
@@ -246,19 +248,19 @@ async fn go_on_alone(flags: Recover, daemon: &Daemon) -> Result {
     match survey.objection.as_str() {
         "" if flags.dry_run => {
             return output::line(
-                "There is no quorum, and no manager that answers has more than this one.",
+                "There is no quorum, and no reachable manager has a newer log than this one.",
             );
         }
         objection if flags.dry_run => return output::line(objection),
         _ if flags.force => {}
-        "" if flags.yes || output::confirmed(ALONE)? => {}
-        "" => return Err("Nothing was changed; --yes goes on without the question.".into()),
+        "" if flags.yes || output::confirmed(SOLE_MANAGER_WARNING)? => {}
+        "" => return Err("Nothing was changed. Use --yes to skip the confirmation.".into()),
         objection => return Err(objection.into()),
     }
     begin_epoch(flags.addresses.into(), flags.force, daemon).await
 }
 
-/// Makes this manager the only one, without a question.
+/// Makes this node the only manager, in a new epoch, without prompting.
 pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon) -> Result {
     let request = RecoverRequest {
         addresses: Some(addresses),
@@ -271,7 +273,7 @@ pub async fn begin_epoch(addresses: NodeAddresses, force: bool, daemon: &Daemon)
     ))?;
     if !done.demoted.is_empty() {
         output::line(&format!(
-            "Workers from now on: {}. `swarm node rm` those that are gone, `swarm node promote` two others.",
+            "Demoted to workers: {}. Remove lost nodes with `swarm node rm`, then add two managers with `swarm node promote`.",
             done.demoted.join(" ")
         ))?;
     }

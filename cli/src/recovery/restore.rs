@@ -9,23 +9,23 @@ use crate::daemon::{Daemon, chunks};
 use crate::failure::Result;
 use crate::output;
 
-/// Make this node, which is in no swarm, the manager of what a backup has
+/// Restore a swarm from a backup, with this node as its manager; the node must not be in a swarm
 #[derive(clap::Args, Debug)]
 pub struct Restore {
     #[command(flatten)]
     addresses: Addresses,
-    /// The nodes of the backup are gone: do not wait for them, nor for their volumes
+    /// Treat the nodes in the backup as lost: do not wait for them or their volumes
     #[arg(long)]
     forget_nodes: bool,
-    /// Only check that the backup opens, and say what it has; on any node
+    /// Only verify the backup and show its contents; works on any node
     #[arg(long)]
     dry_run: bool,
-    /// Restore although a manager of the swarm still answers
+    /// Restore even if a manager of the swarm is still reachable
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     passphrase: Passphrase,
-    /// What `swarm backup` has written, or "-" for standard input
+    /// File written by `swarm backup`, or "-" for STDIN
     file: PathBuf,
 }
 
@@ -56,24 +56,24 @@ pub async fn run(flags: Restore, daemon: &Daemon) -> Result {
     let (objects, nodes) = (counted(&done.objects), done.nodes.join(" "));
     if flags.dry_run {
         return output::line(&format!(
-            "The backup is whole. It has {objects}, and the nodes {nodes}."
+            "The backup is valid. It contains {objects}, and the nodes {nodes}."
         ));
     }
     output::lines([
         format!("Swarm restored with {objects}. This node is its only manager.").as_str(),
         "",
-        "On new nodes, and on those that are left and do not become Ready by themselves, run:",
+        "On new nodes, and on remaining nodes that do not become Ready automatically, run:",
         "",
         &format!("    swarm join --token {} {}", done.token, done.addr),
         "",
-        "Then `swarm node promote` some of them, and `swarm rebalance`.",
+        "Then add managers with `swarm node promote`, and run `swarm rebalance`.",
     ])?;
     for warning in &done.warnings {
         output::line(warning)?;
     }
     if !nodes.is_empty() {
         output::lines([
-            "The backup's nodes are awaited for half a minute; then their tasks run elsewhere. Remove those that are gone:",
+            "The nodes in the backup have 30 seconds to reconnect before their tasks are rescheduled. Remove lost nodes with:",
             "",
             &format!("    swarm node rm --force {nodes}"),
         ])?;

@@ -1,4 +1,4 @@
-//! What `service create` and `service update` set in the same way. Pure.
+//! Applies the flags shared by `service create` and `service update` to a spec. Pure.
 
 use std::time::Duration;
 
@@ -8,19 +8,20 @@ use swarm_proto::v1::{
     TaskSpec, UpdateConfig, UpdateOrder, service_mode,
 };
 
-use super::flags::{self, Common, GoingBack, Health, Replacing};
-use super::{host, host_flags, load};
+use super::flags::{Common, RollbackConfigFlags, Health, UpdateConfigFlags};
+use super::{autoscale, host, host_flags};
+use crate::flag_values;
 
 pub(super) const NOT_REPLICATED: &str = "can only be used with replicated or replicated-job mode";
 
-/// What `create` and `update` set in the same way.
+/// Applies the shared flags to `spec`.
 pub(super) fn common(spec: &mut ServiceSpec, flags: &Common) -> Result<(), String> {
-    let fixed = flags.replicas.and_then(load::Replicas::fixed);
+    let fixed = flags.replicas.and_then(autoscale::Replicas::fixed);
     if let Some(replicas) = fixed.filter(|_| !is_replicated_job(spec)) {
         set_replicas(spec, replicas).map_err(|()| format!("replicas {NOT_REPLICATED}"))?;
     }
-    host::set(spec, &flags.of_host, fixed)?;
-    load::set(spec, &flags.load, flags.replicas)?;
+    host::set(spec, &flags.host_options, fixed)?;
+    autoscale::set(spec, &flags.autoscale, flags.replicas)?;
     if let Some(mode) = &flags.endpoint_mode {
         let mode = match mode.as_str() {
             "vip" => EndpointMode::Vip,
@@ -60,7 +61,7 @@ fn container(container: &mut ContainerSpec, flags: &Common) -> Result<(), String
         }
     }
     if let Some(entrypoint) = &flags.entrypoint {
-        container.command = flags::words(entrypoint)?;
+        container.command = flag_values::words(entrypoint)?;
     }
     for (given, field) in [
         (flags.read_only, &mut container.read_only),
@@ -171,7 +172,7 @@ fn restart(task: &mut TaskSpec, flags: &Common) -> Result<(), String> {
     Ok(())
 }
 
-/// The flags that say how tasks are replaced, of an update or of a rollback.
+/// A common view of the `--update-*` and `--rollback-*` flags.
 struct Rolling<'a> {
     what: &'static str,
     parallelism: Option<u64>,
@@ -183,7 +184,7 @@ struct Rolling<'a> {
 }
 
 impl<'a> Rolling<'a> {
-    fn update(flags: &'a Replacing) -> Self {
+    fn update(flags: &'a UpdateConfigFlags) -> Self {
         Self {
             what: "update",
             parallelism: flags.update_parallelism,
@@ -195,7 +196,7 @@ impl<'a> Rolling<'a> {
         }
     }
 
-    fn rollback(flags: &'a GoingBack) -> Self {
+    fn rollback(flags: &'a RollbackConfigFlags) -> Self {
         Self {
             what: "rollback",
             parallelism: flags.rollback_parallelism,
@@ -207,10 +208,10 @@ impl<'a> Rolling<'a> {
         }
     }
 
-    /// Writes what is given.
+    /// Applies the flags that were given to `config`.
     fn apply(&self, config: &mut Option<UpdateConfig>) -> Result<(), String> {
         let what = self.what;
-        // What is not given is as without these flags: one task at a time.
+        // A new config starts with the default parallelism of one task at a time.
         let default = || UpdateConfig {
             parallelism: UPDATE_PARALLELISM,
             ..UpdateConfig::default()
@@ -251,7 +252,7 @@ impl<'a> Rolling<'a> {
             };
             config.get_or_insert_with(default).failure_action = action.into();
         }
-        // Zero is the default, as with Docker: without any watch no failure would be seen.
+        // As in Docker, zero selects the default: without monitoring, no failure would be detected.
         if let Some(monitor) = self.monitor {
             config.get_or_insert_with(default).monitor =
                 (!monitor.is_zero()).then(|| span(monitor));
@@ -263,7 +264,7 @@ impl<'a> Rolling<'a> {
     }
 }
 
-/// How many replicas a replicated service wants; `None` for a global one.
+/// Returns the desired number of replicas; `None` for a global service.
 pub fn replicas(spec: &ServiceSpec) -> Option<u64> {
     match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
         Some(service_mode::Mode::Global(_) | service_mode::Mode::GlobalJob(_)) => None,
@@ -273,7 +274,7 @@ pub fn replicas(spec: &ServiceSpec) -> Option<u64> {
     }
 }
 
-/// Sets the number of replicas; a global service has none.
+/// Sets the number of replicas. Fails for a global service.
 pub fn set_replicas(spec: &mut ServiceSpec, replicas: u64) -> Result<(), ()> {
     if is_global(spec) {
         return Err(());
@@ -290,7 +291,7 @@ fn is_replicated_job(spec: &ServiceSpec) -> bool {
     matches!(mode, Some(service_mode::Mode::ReplicatedJob(_)))
 }
 
-/// The service's mode, as lists have it.
+/// Returns the service's mode as `service ls` prints it.
 pub fn mode(spec: &ServiceSpec) -> &'static str {
     match spec.mode.and_then(|mode| mode.mode) {
         Some(service_mode::Mode::Global(_)) => "global",

@@ -12,13 +12,13 @@ use crate::output;
 pub async fn run(flags: Create, daemon: &Daemon) -> Result {
     let mut spec = spec::create(&flags)?;
     let warning = image::pin(daemon, &mut spec, &flags.common).await?;
-    let answer = daemon
+    let response = daemon
         .control()
         .create_service(CreateServiceRequest { spec: Some(spec) })
         .await?
         .into_inner();
-    let service = answer.service.unwrap_or_default();
-    for text in warning.into_iter().chain(answer.warnings) {
+    let service = response.service.unwrap_or_default();
+    for text in warning.into_iter().chain(response.warnings) {
         output::warn(&text);
     }
     output::line(&service.id)?;

@@ -1,10 +1,10 @@
-//! `--secret` and `--config` of services. Pure.
+//! Parses the `--secret` and `--config` flags of services. Pure.
 
 use std::collections::HashSet;
 
 use swarm_proto::v1::FileReference;
 
-/// Reads "password", or "source=password,target=/etc/key,uid=1000,gid=1000,mode=0400".
+/// Parses "password" or "source=password,target=/etc/key,uid=1000,gid=1000,mode=0400".
 pub fn reference(text: &str) -> Result<FileReference, String> {
     let mut file = FileReference::default();
     if !text.contains(['=', ',']) {
@@ -37,7 +37,7 @@ pub fn reference(text: &str) -> Result<FileReference, String> {
                 }
                 _ => {
                     return Err(format!(
-                        "invalid field {key:?} in {text:?}: there are source, target, uid, gid and mode"
+                        "invalid field {key:?} in {text:?}: valid fields are source, target, uid, gid and mode"
                     ));
                 }
             }
@@ -49,7 +49,8 @@ pub fn reference(text: &str) -> Result<FileReference, String> {
     }
 }
 
-/// Reads all of a new service; `kind` is "secret" or "config".
+/// Parses the references of a new service and rejects duplicate targets. `kind` is "secret" or
+/// "config".
 pub fn references(texts: &[String], kind: &str) -> Result<Vec<FileReference>, String> {
     let files: Result<Vec<_>, _> = texts.iter().map(|text| reference(text)).collect();
     let files = files?;
@@ -67,7 +68,7 @@ pub fn references(texts: &[String], kind: &str) -> Result<Vec<FileReference>, St
     }
 }
 
-/// Takes out those with these names or IDs, then adds new ones.
+/// Removes the references whose name or ID is in `gone`, then appends `add`.
 pub fn change(
     files: &mut Vec<FileReference>,
     add: &[String],
@@ -93,7 +94,7 @@ mod tests {
         );
         let full = reference("source=key,target=/etc/key,uid=5,gid=6,mode=0400").unwrap();
         assert_eq!((full.uid, full.gid, full.mode), (5, 6, Some(0o400)));
-        for (wrong, what) in [
+        for (invalid, what) in [
             ("target=/a", "source"),
             ("source=a,colour=red", "colour"),
             ("source=a,mode=9", "octal"),
@@ -101,7 +102,7 @@ mod tests {
             ("a,b", "key=value"),
             ("", "source"),
         ] {
-            let error = reference(wrong).unwrap_err();
+            let error = reference(invalid).unwrap_err();
             assert!(error.contains(what), "{error}");
         }
         let twice = ["key".to_owned(), "source=a,target=key".to_owned()];

@@ -10,14 +10,15 @@ use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, json};
 use crate::tasks::shown_image;
 
-/// So many changes of a version are named.
+/// Maximum number of changes listed per version.
 const NAMED_MAX: usize = 4;
-/// List the versions of a service that `swarm service rollback --to` can go back to
+
+/// List the versions of a service that `swarm service rollback --to` can restore
 #[derive(clap::Args, Debug)]
 pub struct History {
     #[command(flatten)]
     format: Format,
-    /// The service
+    /// Service name or ID
     service: String,
 }
 
@@ -28,7 +29,7 @@ const COLUMNS: Columns = &[
     ("Changes", "CHANGES"),
 ];
 
-/// Prints the versions, the present one first.
+/// Prints the versions, newest first.
 pub async fn run(flags: History, daemon: &Daemon) -> Result {
     let request = GetServiceRequest {
         r#ref: flags.service,
@@ -44,7 +45,7 @@ pub async fn run(flags: History, daemon: &Daemon) -> Result {
 fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
     let shown = |revision: &ServiceRevision| {
         let mut spec = json::service_spec(&revision.spec.clone().unwrap_or_default());
-        // How many replicas there are is no matter of versions.
+        // The replica count is not versioned.
         spec["Mode"] = Value::Null;
         spec
     };
@@ -58,7 +59,7 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
             .iter()
             .rposition(|earlier| *earlier == specs[at]);
         let changes = match (same, at.checked_sub(1)) {
-            (Some(same), _) => format!("as version {}", revisions[same].number),
+            (Some(same), _) => format!("same as version {}", revisions[same].number),
             (None, Some(before)) => named(&specs[before], &specs[at]),
             (None, None) => String::new(),
         };
@@ -73,7 +74,7 @@ fn rows(revisions: &[ServiceRevision]) -> Vec<Row> {
     rows
 }
 
-/// The first few changes.
+/// Summarises the first few differences between two specs.
 fn named(old: &Value, new: &Value) -> String {
     let mut found = Vec::new();
     differences(old, new, "", &mut found);
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_version_has_changed_is_named() {
+    fn changed_fields_are_listed() {
         let old = json!({"Task": {"Image": "web:1", "Env": ["A=1", "B=2"], "Delay": 5_000_000_000_u64, "Tty": true}});
         let new = json!({"Task": {"Image": "web:2", "Env": ["A=2", "B=2"], "Delay": 6_000_000_000_u64, "Args": ["x"], "Tty": true}});
         let shown = named(&old, &new);
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_was_gone_back_to_is_named() {
+    fn a_rollback_names_the_restored_version() {
         let revision = |number, image: &str| ServiceRevision {
             number,
             spec: Some(ServiceSpec {
@@ -132,7 +133,7 @@ mod tests {
             revision(5, "web:1"),
         ]);
         let shown = format!("{rows:?}");
-        assert!(shown.contains("as version 3"), "{shown}");
+        assert!(shown.contains("same as version 3"), "{shown}");
         assert!(shown.contains("Image web:1 → web:2"), "{shown}");
     }
 }

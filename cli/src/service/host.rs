@@ -1,4 +1,4 @@
-//! What flags say of what containers have of their nodes, and of when jobs run. Pure.
+//! Applies the flags for host options (devices, ulimits, logging …) and for jobs to a spec. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,11 +10,12 @@ use swarm_proto::v1::{
     ServiceSpec, TaskSpec, Ulimit,
 };
 
-use super::flags::{Create, Update, key_value};
+use super::flags::{Create, Update};
 use super::host_flags::Host;
+use crate::flag_values::key_value;
 use crate::output::human;
 
-/// The spec with what is given; `common` has been there before.
+/// Applies the flags that `create` and `update` share. `replicas` is a fixed `--replicas` value.
 pub(super) fn set(
     spec: &mut ServiceSpec,
     flags: &Host,
@@ -25,10 +26,10 @@ pub(super) fn set(
         .as_deref()
         .is_some_and(|mode| mode != "default")
     {
-        return Err("--isolation is for containers on Windows: nodes run Linux".to_owned());
+        return Err("--isolation applies only to Windows containers, and nodes run Linux".to_owned());
     }
     if flags.credential_spec.is_some() {
-        return Err("--credential-spec is for containers on Windows: nodes run Linux".to_owned());
+        return Err("--credential-spec applies only to Windows containers, and nodes run Linux".to_owned());
     }
     concurrency(spec, flags, replicas)?;
     schedule(spec, flags)?;
@@ -36,7 +37,7 @@ pub(super) fn set(
     if flags.log_driver.is_some() || !flags.log_opt.is_empty() {
         let driver = task.log_driver.get_or_insert_default();
         if let Some(name) = &flags.log_driver {
-            // The options were those of another one.
+            // Drop the options of the previous driver.
             *driver = LogDriver {
                 name: name.clone(),
                 ..LogDriver::default()
@@ -69,7 +70,8 @@ pub(super) fn set(
     })
 }
 
-/// Options that say nothing are as good as none: a service without them runs on older nodes, too.
+/// Edits the host options. Default options are stored as `None`, so the service also runs on
+/// nodes of older releases.
 fn change(
     task: &mut TaskSpec,
     write: impl FnOnce(&mut HostOptions) -> Result<(), String>,
@@ -80,7 +82,7 @@ fn change(
     Ok(())
 }
 
-/// By itself, a job runs all of its tasks at the same time.
+/// Sets a job's concurrency and total completions. By default, all its tasks run concurrently.
 fn concurrency(spec: &mut ServiceSpec, flags: &Host, replicas: Option<u64>) -> Result<(), String> {
     let Some(ServiceMode {
         mode: Some(Mode::ReplicatedJob(job)),
@@ -94,7 +96,7 @@ fn concurrency(spec: &mut ServiceSpec, flags: &Host, replicas: Option<u64>) -> R
     let before = (job.max_concurrent, job.total_completions);
     let most = match (flags.max_concurrent, replicas, before) {
         (Some(most), ..) => Some(most),
-        // One that was never told otherwise goes on like that.
+        // If the concurrency equalled the total, it follows the new total.
         (None, Some(total), (Some(most), Some(all))) if most == all => Some(total),
         (None, Some(total), (None, _)) => Some(total),
         (None, _, (most, _)) => most,
@@ -131,7 +133,7 @@ fn schedule(spec: &mut ServiceSpec, flags: &Host) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads "skip", "replace" or "allow".
+/// Parses "skip", "replace" or "allow".
 pub(crate) fn overlap(text: &str) -> Result<Overlap, String> {
     match text {
         "skip" => Ok(Overlap::Skip),
@@ -143,7 +145,7 @@ pub(crate) fn overlap(text: &str) -> Result<Overlap, String> {
     }
 }
 
-/// For people: "*/5 * * * * (Europe/Berlin)".
+/// Formats a schedule, e.g. "*/5 * * * * (Europe/Berlin)".
 pub(crate) fn show(schedule: &JobSchedule) -> String {
     match schedule.time_zone.as_str() {
         "" => schedule.cron.clone(),
@@ -151,7 +153,7 @@ pub(crate) fn show(schedule: &JobSchedule) -> String {
     }
 }
 
-/// In how long it comes again: "in 4m12s". Empty if it never does.
+/// Formats the time until the next run, e.g. "in 4m12s". Empty if there is no next run.
 pub(crate) fn next(schedule: &JobSchedule, now: Duration) -> String {
     let next = Timer::parse(schedule)
         .ok()
@@ -162,7 +164,7 @@ pub(crate) fn next(schedule: &JobSchedule, now: Duration) -> String {
     })
 }
 
-/// What is given for a new service.
+/// Applies the flags specific to `service create`.
 pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> {
     task.generic_resources = generic_resources(&flags.generic_resource)?;
     change(task, |host| {
@@ -183,7 +185,7 @@ pub(super) fn create(task: &mut TaskSpec, flags: &Create) -> Result<(), String> 
     })
 }
 
-/// What an update adds and removes.
+/// Applies the `-add` and `-rm` flags of `service update`.
 pub(super) fn update(task: &mut TaskSpec, flags: &Update) -> Result<(), String> {
     let gone = &flags.generic_resource_rm;
     task.generic_resources
@@ -211,7 +213,7 @@ pub(super) fn update(task: &mut TaskSpec, flags: &Update) -> Result<(), String> 
     })
 }
 
-/// Reads "gpu=2", of which several may stand in one text.
+/// Parses generic resources such as "gpu=2". A value may list several, separated by commas.
 pub(crate) fn generic_resources(texts: &[String]) -> Result<BTreeMap<String, u64>, String> {
     let mut counts = BTreeMap::new();
     for text in texts.iter().flat_map(|text| text.split(',')) {
@@ -220,26 +222,26 @@ pub(crate) fn generic_resources(texts: &[String]) -> Result<BTreeMap<String, u64
             (!kind.is_empty()).then(|| (kind.to_owned(), count))
         });
         let (kind, count) = read.ok_or_else(|| {
-            format!("invalid generic resource {text:?}: a kind and how many, as in \"gpu=2\"")
+            format!("invalid generic resource {text:?}: expected KIND=COUNT, as in \"gpu=2\"")
         })?;
         counts.insert(kind, count);
     }
     Ok(counts)
 }
 
-/// Reads "nofile=1024:2048" or "nofile=1024".
+/// Parses "nofile=1024:2048" or "nofile=1024".
 pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
-    let wrong = || format!("invalid ulimit argument: {text}, as in \"nofile=1024:2048\"");
-    let (name, values) = text.split_once('=').ok_or_else(wrong)?;
+    let invalid = || format!("invalid ulimit argument: {text}, as in \"nofile=1024:2048\"");
+    let (name, values) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = values.split_once(':').unwrap_or((values, values));
     Ok(Ulimit {
         name: name.to_owned(),
-        soft: soft.parse().map_err(|_| wrong())?,
-        hard: hard.parse().map_err(|_| wrong())?,
+        soft: soft.parse().map_err(|_| invalid())?,
+        hard: hard.parse().map_err(|_| invalid())?,
     })
 }
 
-/// Reads "/dev/sda:/dev/xvda:r", or the name of a device ("nvidia.com/gpu=all").
+/// Parses "/dev/sda:/dev/xvda:r" or a CDI device name ("nvidia.com/gpu=all").
 pub(crate) fn device(text: &str) -> HostDevice {
     let mut parts = text.split(':');
     let path = parts.next().unwrap_or_default().to_owned();
@@ -256,7 +258,7 @@ pub(crate) fn device(text: &str) -> HostDevice {
     }
 }
 
-/// "all" and "0" are NVIDIA's; other makers' are given by their whole name.
+/// Parses `--gpus`. "all" and "0" select NVIDIA GPUs; other vendors need a full CDI device name.
 pub(crate) fn gpus(text: &str) -> HostDevice {
     match text.contains('=') {
         true => device(text),
@@ -289,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_runs_all_at_once_unless_it_is_told_otherwise() {
+    fn job_concurrency_defaults_to_the_replica_count() {
         let job = |total, most| ServiceSpec {
             mode: Some(ServiceMode {
                 mode: Some(Mode::ReplicatedJob(ReplicatedJob {

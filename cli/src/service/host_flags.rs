@@ -1,20 +1,20 @@
-//! Flags about what containers have of their nodes, and about when jobs run.
+//! The service flags for host options (logging, memory, privileges) and for jobs.
 
 use crate::output::human;
 
-/// What `create` and `update` set in the same way.
+/// The host and job flags that `create` and `update` share.
 #[derive(clap::Args, Clone, Debug, Default, PartialEq)]
 pub struct Host {
     /// Number of job tasks to run concurrently (default equal to --replicas)
     #[arg(long)]
     pub max_concurrent: Option<u64>,
-    /// When a job runs: minute, hour, day, month, day of the week ("*/5 * * * *"); "" for never again
+    /// Cron schedule of a job: minute, hour, day, month, weekday (e.g. "*/5 * * * *"; "" to remove)
     #[arg(long)]
     pub schedule: Option<String>,
     /// Time zone of the schedule ("Europe/Berlin"; default UTC)
     #[arg(long)]
     pub schedule_zone: Option<String>,
-    /// What becomes of a run that is due while the one before goes on ("skip", "replace", "allow")
+    /// Action when a run is due while the previous run is still active ("skip", "replace", "allow")
     #[arg(long)]
     pub schedule_overlap: Option<String>,
     /// Logging driver for service ("json-file", "local", "none", "journald", "syslog", "otlp")
@@ -35,10 +35,12 @@ pub struct Host {
     /// Size of /dev/shm
     #[arg(long, value_parser = human::parse_size)]
     pub shm_size: Option<i64>,
-    /// Everything that root of the node has; the cluster must allow it
+    /// Give extended privileges to the containers; requires `swarm cluster update --allow
+    /// privileged`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub privileged: Option<bool>,
-    /// Security options ("no-new-privileges"; others must be allowed by the cluster)
+    /// Security options; all except "no-new-privileges" require
+    /// `swarm cluster update --allow security-opt`
     #[arg(long)]
     pub security_opt: Vec<String>,
     /// Service container isolation mode (Windows only)
@@ -49,7 +51,7 @@ pub struct Host {
     pub credential_spec: Option<String>,
 }
 
-/// "-1", or a size.
+/// Parses `--memory-swap`: a size, or -1 for unlimited.
 fn swap(text: &str) -> Result<i64, String> {
     match text {
         "-1" => Ok(-1),

@@ -1,4 +1,4 @@
-//! Pinning an image's digest before a service is created or updated.
+//! Pins an image to its digest before a service is created or updated.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::auth;
 use crate::daemon::Daemon;
 use crate::failure::Result;
 
-/// A registry that takes longer is as good as absent: the nodes will ask again.
+/// Timeout for the registry query. After it, each node resolves the tag when it pulls.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks the image's registry for the digest and the platforms, and puts them
-/// into the spec. Returns the warning for the user when the registry cannot be asked.
+/// Queries the registry for the image's digest and platforms, and writes them into the spec.
+/// Returns a warning for the user if the registry is unreachable.
 ///
 /// # Errors
-/// The registry says that it has no such image: no node would get it either.
+/// Fails if the registry reports that the image does not exist, since no node could pull it.
 pub async fn pin(
     daemon: &Daemon,
     spec: &mut ServiceSpec,
@@ -39,18 +39,18 @@ pub async fn pin(
         auth: credentials,
     };
     let mut local = daemon.local();
-    let asked = tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await;
-    match asked {
-        Ok(Ok(answer)) => {
-            let answer = answer.into_inner();
-            container.image = answer.image;
-            if !answer.platforms.is_empty() {
-                task.placement.get_or_insert_default().platforms = answer.platforms;
+    let resolved = tokio::time::timeout(REGISTRY_TIMEOUT, local.resolve_image(request)).await;
+    match resolved {
+        Ok(Ok(response)) => {
+            let response = response.into_inner();
+            container.image = response.image;
+            if !response.platforms.is_empty() {
+                task.placement.get_or_insert_default().platforms = response.platforms;
             }
             Ok(None)
         }
         Ok(Err(status)) if status.code() == Code::NotFound => Err(format!(
-            "{} in its registry (--no-resolve-image does not ask)",
+            "{} in its registry (use --no-resolve-image to skip this check)",
             status.message()
         )
         .into()),
@@ -62,7 +62,7 @@ pub async fn pin(
     }
 }
 
-/// "nginx" is "nginx:latest", and is shown so. What is no image stays as it is: the manager says why.
+/// Appends ":latest" to an untagged image. An invalid reference is left for the manager to reject.
 fn with_tag(image: &str) -> String {
     let bare = ImageRef::parse(image).is_ok() && !image.contains('@');
     let name = image.rsplit('/').next().unwrap_or(image);
@@ -72,7 +72,7 @@ fn with_tag(image: &str) -> String {
     }
 }
 
-/// Takes image, credentials and platforms from a spec that was pinned.
+/// Copies the image, credentials and platforms from a pinned spec.
 pub fn take(spec: &mut ServiceSpec, pinned: &ServiceSpec) {
     let Some(from) = &pinned.task else { return };
     let task = spec.task.get_or_insert_default();
@@ -90,7 +90,7 @@ pub fn take(spec: &mut ServiceSpec, pinned: &ServiceSpec) {
                 .platforms
                 .clone_from(&from.platforms);
         }
-        // The new image may run on others than the old one.
+        // The new image may support other platforms than the old one.
         (None, Some(placement)) => placement.platforms.clear(),
         (None, None) => {}
     }

@@ -17,7 +17,7 @@ use crate::output;
 use crate::output::human::{ago, now, show_duration, show_size};
 use crate::output::{json, list};
 use crate::pretty::Pretty;
-use crate::tasks::capital;
+use crate::tasks::capitalize;
 
 /// Display detailed information on one or more services
 #[derive(clap::Args, Debug)]
@@ -28,12 +28,12 @@ pub struct Inspect {
     /// Print the information in a human friendly format
     #[arg(long)]
     pretty: bool,
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
 }
 
-/// Prints what there is, then what there is not.
+/// Prints the services found, then an error for each missing one.
 pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
     let mut found = Vec::new();
     let mut missing = Vec::new();
@@ -50,8 +50,8 @@ pub async fn run(flags: Inspect, daemon: &Daemon) -> Result {
         let objects: Vec<_> = found.iter().map(json::service).collect();
         return list::inspected(flags.format.as_deref(), &objects, &missing);
     }
-    for (place, service) in found.iter().enumerate() {
-        if place > 0 {
+    for (position, service) in found.iter().enumerate() {
+        if position > 0 {
             output::line("")?;
         }
         let mut networks = Vec::new();
@@ -73,8 +73,8 @@ async fn network_name(daemon: &Daemon, id: &str) -> String {
         r#ref: id.to_owned(),
         verbose: false,
     };
-    let answer = daemon.control().get_network(request).await.ok();
-    answer
+    let response = daemon.control().get_network(request).await.ok();
+    response
         .and_then(|detail| detail.into_inner().network?.spec?.annotations)
         .map_or_else(|| id.to_owned(), |annotations| annotations.name)
 }
@@ -109,13 +109,13 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
                 out.indented("Range", &format!("{}..{}", range.min, range.max));
                 out.indented(
                     "Target",
-                    &super::load::show_target(range.target.unwrap_or_default()),
+                    &super::autoscale::show_target(range.target.unwrap_or_default()),
                 );
             }
         }
     }
     if let Some(policy) = task.silence {
-        out.put("On silence", &super::load::show_silence(policy));
+        out.put("On silence", &super::autoscale::show_silence(policy));
     }
     if let Some(schedule) = &spec.schedule {
         let next = super::host::next(schedule, now());
@@ -212,10 +212,10 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         out.indented_some("LogOpts", &options.join(" "));
     }
     if let Some(host) = &task.host {
-        of_host(&mut out, host);
+        host_options(&mut out, host);
     }
     let wanted = task.resources.unwrap_or_default();
-    // That of processes is one of the limits.
+    // The PID limit is shown under "Limits".
     let has_pids = wanted.pids_limit > 0;
     let limits = (wanted.limits).or_else(|| has_pids.then(Resources::default));
     if limits.is_some() || wanted.reservations.is_some() {
@@ -231,7 +231,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
     }
     let endpoint = spec.endpoint.clone().unwrap_or_default();
     out.put("Endpoint Mode", json::endpoint_mode(endpoint.mode()));
-    // With the numbers that the cluster has chosen.
+    // Prefer the endpoint's ports, which include the numbers assigned by the cluster.
     let given = service.endpoint.as_ref();
     let ports = given.map_or(&endpoint.ports, |given| &given.ports);
     if !ports.is_empty() {
@@ -251,13 +251,13 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
         health_check(&mut out, health);
     }
     if let Some(reason) = &service.reason {
-        out.put("Waiting", &capital(&reason.message));
+        out.put("Waiting", &capitalize(&reason.message));
     }
     out.done()
 }
 
-/// What it has of its nodes beyond what every container gets.
-fn of_host(out: &mut Pretty, host: &HostOptions) {
+/// Appends the host options: sysctls, ulimits, devices, privileges and network mode.
+fn host_options(out: &mut Pretty, host: &HostOptions) {
     out.labels("SysCtls", &host.sysctls);
     let limits = host.ulimits.iter();
     let limits = limits.map(|one| (one.name.clone(), format!("{}:{}", one.soft, one.hard)));
@@ -278,7 +278,7 @@ fn of_host(out: &mut Pretty, host: &HostOptions) {
     }
 }
 
-/// Docker's form of it.
+/// Appends the health check in Docker's format.
 fn health_check(out: &mut Pretty, health: &HealthConfig) {
     let time = |time: &Option<prost_types::Duration>| {
         span(time.as_ref()).unwrap_or_else(|| "0s".to_owned())

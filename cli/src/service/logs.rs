@@ -1,16 +1,16 @@
-//! `swarm service logs`: what the tasks of a service write, wherever they run.
+//! `swarm service logs`: prints the logs of a service's tasks from all nodes.
 
 use std::collections::HashMap;
 
 use bytes::BytesMut;
 
 use crate::daemon::Daemon;
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::logs::{Log, in_seconds, show, tail};
 use crate::output::human::{now, parse_time};
 
-/// Digits of an ID that people are shown.
+/// Length of a truncated ID, in characters.
 const SHORT_ID: usize = 12;
 
 /// Fetch the logs of a service or task, from all nodes
@@ -34,7 +34,8 @@ pub struct Logs {
     /// Do not neatly format logs
     #[arg(long)]
     raw: bool,
-    /// Show logs since timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes)
+    /// Show logs since timestamp (e.g. "2026-01-02T13:23:37Z") or relative (e.g. "42m" for 42
+    /// minutes)
     #[arg(long)]
     since: Option<String>,
     /// Number of lines to show from the end of the logs of each task, or "all"
@@ -43,21 +44,21 @@ pub struct Logs {
     /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
-    /// The service, or one of its tasks
+    /// Service or task (name or ID)
     #[arg(value_name = "SERVICE|TASK")]
-    place: String,
+    service: String,
 }
 
-/// Prints each line behind the name of its task.
+/// Prints each log line, prefixed with the name of its task.
 pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     let engine = daemon.engine();
     let since = flags.since.as_deref();
     let since = since.map(|text| parse_time(text, now())).transpose();
     let since = since.map_err(|error| format!("invalid value for \"since\": {error}"))?;
     let tail = tail(&flags.tail)?.map(|lines| lines.to_string());
-    let (kind, found) = match engine.call(Call::get(&["services", &flags.place])).await {
+    let (kind, found) = match engine.call(ApiRequest::get(&["services", &flags.service])).await {
         Err(failure) if failure.is_missing() => {
-            let task = engine.call(Call::get(&["tasks", &flags.place])).await;
+            let task = engine.call(ApiRequest::get(&["tasks", &flags.service])).await;
             ("tasks", task.map_err(|_| failure)?)
         }
         service => ("services", service?),
@@ -67,8 +68,8 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         _ => &found["Spec"]["TaskTemplate"],
     };
     let tty = task["ContainerSpec"]["TTY"] == true;
-    let id = found["ID"].as_str().unwrap_or(&flags.place);
-    let call = Call::get(&[kind, id, "logs"])
+    let id = found["ID"].as_str().unwrap_or(&flags.service);
+    let call = ApiRequest::get(&[kind, id, "logs"])
         .with("stdout", "1")
         .with("stderr", "1")
         .with("details", "1")
@@ -78,19 +79,19 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
         .some("since", since.as_ref().map(in_seconds).as_deref());
     let mut log = Log::open(&engine, call, flags.follow, tty).await?;
     let mut names = Names::new(engine, &flags);
-    // What has come of a line, by stream.
+    // The incomplete current line of stdout and of stderr.
     let mut lines: [BytesMut; 2] = Default::default();
-    while let Some(piece) = log.next().await? {
-        let line = &mut lines[usize::from(piece.stderr)];
-        line.extend_from_slice(&piece.data);
-        if log.is_between() {
-            show(piece.stderr, &names.shown(&line.split(), tty).await)?;
+    while let Some(chunk) = log.next().await? {
+        let line = &mut lines[usize::from(chunk.stderr)];
+        line.extend_from_slice(&chunk.data);
+        if log.at_frame_boundary() {
+            show(chunk.stderr, &names.shown(&line.split(), tty).await)?;
         }
     }
     Ok(())
 }
 
-/// What tasks and nodes are called. Each is asked for once.
+/// Builds the line prefix for each task, and caches it by task ID.
 struct Names<'a> {
     engine: Engine,
     flags: &'a Logs,
@@ -107,7 +108,7 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// A line as people read it: the server puts its time and its details before it.
+    /// Formats a line for display. The daemon sends it prefixed with its timestamp and details.
     async fn shown(&mut self, line: &[u8], tty: bool) -> Vec<u8> {
         if tty {
             return line.to_vec();
@@ -134,7 +135,7 @@ impl<'a> Names<'a> {
         shown
     }
 
-    /// "web.1.ljtaig2nvh8v@h1"
+    /// Returns the prefix for the task in `details`, e.g. "web.1.ljtaig2nvh8v@h1".
     async fn task(&mut self, details: &str) -> String {
         let of = |name: &str| {
             let mut pairs = details.split(',').filter_map(|pair| pair.split_once('='));
@@ -146,7 +147,7 @@ impl<'a> Names<'a> {
         if let Some(name) = self.known.get(&task) {
             return name.clone();
         }
-        let ask = async |path: &[&str]| self.engine.call(Call::get(path)).await.unwrap_or_default();
+        let fetch = async |path: &[&str]| self.engine.call(ApiRequest::get(path)).await.unwrap_or_default();
         let short = |id: &str| match self.flags.no_trunc {
             true => id.to_owned(),
             false => id.chars().take(SHORT_ID).collect(),
@@ -154,25 +155,25 @@ impl<'a> Names<'a> {
         let mut name = service.clone();
         let mut host = short(&node);
         if !self.flags.no_resolve {
-            let found = ask(&["services", &service]).await;
+            let found = fetch(&["services", &service]).await;
             if let Some(called) = found["Spec"]["Name"].as_str() {
                 called.clone_into(&mut name);
             }
-            let found = ask(&["nodes", &node]).await;
+            let found = fetch(&["nodes", &node]).await;
             if let Some(called) = found["Description"]["Hostname"].as_str() {
                 called.clone_into(&mut host);
             }
         }
-        let found = ask(&["tasks", &task]).await;
-        // Docker counts those of jobs from 0.
+        let found = fetch(&["tasks", &task]).await;
+        // The Docker API numbers the slots of replicated jobs from 0.
         let of_job = !found["JobIteration"].is_null()
-            && !ask(&["services", &service]).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
-        let place = match found["Slot"].as_u64() {
+            && !fetch(&["services", &service]).await["Spec"]["Mode"]["ReplicatedJob"].is_null();
+        let position = match found["Slot"].as_u64() {
             slot if of_job => (slot.unwrap_or(0) + 1).to_string(),
             None | Some(0) => node.clone(),
             Some(slot) => slot.to_string(),
         };
-        name = format!("{name}.{place}");
+        name = format!("{name}.{position}");
         if !self.flags.no_task_ids {
             name = format!("{name}.{}", short(&task));
         }
@@ -182,7 +183,7 @@ impl<'a> Names<'a> {
     }
 }
 
-/// What is before the first space, and what is after it.
+/// Splits a line at its first space.
 fn first_word(line: &[u8]) -> (&[u8], &[u8]) {
     match line.iter().position(|byte| *byte == b' ') {
         Some(at) => (&line[..at], &line[at + 1..]),

@@ -5,7 +5,7 @@ use swarm_proto::v1::{ListServicesRequest, PortConfig, PublishMode, Service};
 use super::common;
 use crate::daemon::Daemon;
 use crate::failure::Result;
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::short;
 use crate::tasks::shown_image;
@@ -32,9 +32,9 @@ const COLUMNS: Columns = &[
     ("Ports", "PORTS"),
 ];
 
-/// Prints the list.
+/// Prints the list of services.
 pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.filter, &["id", "name", "label", "mode", "runtime"])?;
+    let given = ParsedFilters::parse(&flags.filter, &["id", "name", "label", "mode", "runtime"])?;
     let modes = given.choices(
         "mode",
         &[
@@ -59,7 +59,7 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
     list::show(&flags.format, COLUMNS, &rows)
 }
 
-fn row(service: &Service, whole: bool) -> Row {
+fn row(service: &Service, no_trunc: bool) -> Row {
     let spec = service.spec.clone().unwrap_or_default();
     let task = spec.task.clone().unwrap_or_default();
     let status = service.status.unwrap_or_default();
@@ -78,7 +78,7 @@ fn row(service: &Service, whole: bool) -> Row {
         let done = status.completed_tasks;
         replicas.push_str(&format!(" ({done}/{wanted} completed)"));
     }
-    let id = if whole {
+    let id = if no_trunc {
         &service.id
     } else {
         short(&service.id)
@@ -101,8 +101,8 @@ fn row(service: &Service, whole: bool) -> Row {
     .with_labels(annotations.labels)
 }
 
-/// `*:80-81->80-81/tcp` for the ports that every node publishes, `127.0.0.1:80->80/tcp` for one at an address;
-/// runs are merged.
+/// Formats ingress ports, merging consecutive ones: `*:80-81->80-81/tcp`, or `127.0.0.1:80->80/tcp`
+/// for a port bound to one address.
 fn show_ports(ports: &[PortConfig]) -> String {
     let mut ports: Vec<_> = ports
         .iter()

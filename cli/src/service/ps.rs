@@ -7,7 +7,7 @@ use tonic::Code;
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::list;
 use crate::tasks::{self, TaskList};
 
@@ -16,14 +16,14 @@ use crate::tasks::{self, TaskList};
 pub struct Ps {
     #[command(flatten)]
     list: TaskList,
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
 }
 
-/// Prints the list, then the services that there are not.
+/// Prints the tasks, then an error for each missing service.
 pub async fn run(flags: Ps, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.list.filter, tasks::FILTERS)?;
+    let given = ParsedFilters::parse(&flags.list.filter, tasks::FILTERS)?;
     let mut services = BTreeMap::new();
     let mut errors = Vec::new();
     for reference in &flags.services {

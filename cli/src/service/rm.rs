@@ -9,12 +9,12 @@ use crate::removal;
 /// Remove one or more services
 #[derive(clap::Args, Debug)]
 pub struct Rm {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
 }
 
-/// Removes each, and goes on after one that cannot be removed.
+/// Removes each service, continuing after errors.
 pub async fn run(flags: Rm, daemon: &Daemon) -> Result {
     removal::each(&flags.services, async |reference: String| {
         let request = RemoveServiceRequest { r#ref: reference };

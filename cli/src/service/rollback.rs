@@ -16,17 +16,17 @@ pub struct Rollback {
     /// Suppress progress output
     #[arg(short, long)]
     pub quiet: bool,
-    /// Number of the version to go back to, as `swarm service history` shows it (default: the one before)
+    /// Version to roll back to, as listed by `swarm service history` (default: the previous one)
     #[arg(long)]
     pub to: Option<u64>,
-    /// The service
+    /// Service name or ID
     pub service: String,
 }
 
-/// Puts an earlier version back and, unless detached, waits until the service has converged.
+/// Restores an earlier version and, unless detached, waits until the service has converged.
 pub async fn run(flags: Rollback, daemon: &Daemon) -> Result {
     if flags.to == Some(0) {
-        return Err("invalid version 0: they are counted from 1"
+        return Err("invalid version 0: versions start at 1"
             .to_owned()
             .into());
     }

@@ -12,12 +12,12 @@ use crate::failure::Result;
 use crate::output::human::{ago, now, show_duration};
 use crate::output::list::{self, Columns, Format, Row};
 
-/// List the runs of a job, the present one first
+/// List the runs of a job, newest first
 #[derive(clap::Args, Debug)]
 pub struct Runs {
     #[command(flatten)]
     format: Format,
-    /// The job
+    /// Name or ID of the job's service
     service: String,
 }
 
@@ -31,13 +31,13 @@ const COLUMNS: Columns = &[
     ("Error", "ERROR"),
 ];
 
-/// Prints the list.
+/// Prints the next scheduled run, then the current and past runs.
 pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
     let service = super::get(daemon, &flags.service).await?;
     let spec = service.spec.clone().unwrap_or_default();
     if !spec.is_job() {
         return Err(format!(
-            "service {} is no job: `swarm service ps {0}` shows its tasks",
+            "service {} is not a job: `swarm service ps {0}` shows its tasks",
             flags.service
         )
         .into());
@@ -55,7 +55,7 @@ pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
             ("Took", String::new()),
             ("State", "due".to_owned()),
             ("Completed", "0".to_owned()),
-            ("Cause", format!("due by {}", host::show(schedule))),
+            ("Cause", format!("scheduled by {}", host::show(schedule))),
             ("Error", String::new()),
         ])
     });
@@ -65,7 +65,7 @@ pub async fn run(flags: Runs, daemon: &Daemon) -> Result {
     list::show(&flags.format, COLUMNS, &rows)
 }
 
-/// "running", "complete", "failed", "replaced", "skipped"
+/// Returns the name of a run state.
 pub(super) fn state(state: RunState) -> &'static str {
     match state {
         RunState::Running => "running",
@@ -76,7 +76,7 @@ pub(super) fn state(state: RunState) -> &'static str {
     }
 }
 
-/// `tasks`: all that are left of the job.
+/// Builds the row of one run. `tasks` holds the job's retained tasks.
 fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
     let since_epoch = |at: &Timestamp| {
         let seconds = u64::try_from(at.seconds).unwrap_or(0);
@@ -90,10 +90,10 @@ fn row(run: &JobRun, schedule: &str, tasks: &[Task]) -> Row {
     });
     let began = start.or(run.due_at.as_ref());
     let cause = match run.due_at {
-        Some(_) => format!("due by {schedule}"),
-        None => "asked for".to_owned(),
+        Some(_) => format!("scheduled by {schedule}"),
+        None => "manual".to_owned(),
     };
-    // Of the last that failed; once it has ended well, nobody asks any more.
+    // Show the error of the last failed task, unless the run completed in the end.
     let failed = tasks
         .iter()
         .filter(|task| task.run == run.number && run.number > 0);

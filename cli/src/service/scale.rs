@@ -12,7 +12,7 @@ pub struct Scale {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     detach: std::primitive::bool,
-    /// SERVICE=REPLICAS
+    /// Services and their new replica counts
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
     services: Vec<String>,
 }
@@ -32,9 +32,9 @@ pub(crate) fn parse(text: &str) -> std::result::Result<(String, u64), String> {
     Ok((name.to_owned(), replicas))
 }
 
-/// Changes the number of replicas of each, then waits for each.
+/// Scales each service and, unless detached, waits for each to converge.
 pub async fn run(flags: Scale, daemon: &Daemon) -> Result {
-    // All are read before any is changed.
+    // Parse all arguments before changing any service.
     let wanted = flags
         .services
         .iter()

@@ -1,4 +1,4 @@
-//! From flags to a service's spec. Pure: names of networks are resolved before.
+//! Builds a service spec from flags. The caller resolves network names beforehand.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,11 @@ use swarm_proto::v1::{
 };
 
 use super::common::common;
-use super::flags::{self, Create, Update};
-use super::{files, host as of_host};
+use super::flags::{Create, Update};
+use super::{files, host as host_options};
+use crate::flag_values;
 
-/// The spec of a new service.
+/// Builds the spec of a new service.
 pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     let (image, args) = flags
         .image
@@ -30,13 +31,13 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
     };
     let mut env = Vec::new();
     for file in &flags.env_file {
-        env.extend(flags::env_file(file)?);
+        env.extend(flag_values::env_file(file)?);
     }
-    env.extend(each(&flags.env, flags::env)?);
+    env.extend(each(&flags.env, flag_values::env)?);
     let (add, drop) = capabilities(&flags.cap_add, &flags.cap_drop);
     let mut ports = Vec::new();
     for text in &flags.publish {
-        ports.extend(flags::publish(text)?);
+        ports.extend(flag_values::publish(text)?);
     }
     let container = ContainerSpec {
         image: image.clone(),
@@ -44,7 +45,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         labels: pairs(&flags.container_label)?,
         env: unique_env(env),
         groups: flags.group.clone(),
-        mounts: each(&flags.mount, flags::mount)?,
+        mounts: each(&flags.mount, flag_values::mount)?,
         secrets: files::references(&flags.secret, "secret")?,
         configs: files::references(&flags.config, "config")?,
         hosts: each(&flags.host, host)?,
@@ -63,7 +64,7 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         task: Some(
             TaskSpec {
                 container: Some(container),
-                networks: each(&flags.network, flags::network)?,
+                networks: each(&flags.network, flag_values::network)?,
                 ..TaskSpec::default()
             }
             .into(),
@@ -76,17 +77,17 @@ pub fn create(flags: &Create) -> Result<ServiceSpec, String> {
         ..ServiceSpec::default()
     };
     let task = spec.task.get_or_insert_default();
-    of_host::create(task, flags)?;
+    host_options::create(task, flags)?;
     if !flags.constraint.is_empty() || !flags.placement_pref.is_empty() {
         let placement = task.placement.get_or_insert_default();
         placement.constraints.clone_from(&flags.constraint);
-        placement.preferences = each(&flags.placement_pref, flags::preference)?;
+        placement.preferences = each(&flags.placement_pref, flag_values::preference)?;
     }
     common(&mut spec, &flags.common)?;
     Ok(spec)
 }
 
-/// The spec after an update. Networks to add and remove are IDs already.
+/// Applies the update flags to a spec. Networks to add or remove must already be IDs.
 pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> {
     let mut spec = old.clone();
     let annotations = spec.annotations.get_or_insert_default();
@@ -100,7 +101,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
         container.image.clone_from(image);
     }
     if let Some(args) = &flags.args {
-        container.args = flags::words(args)?;
+        container.args = flag_values::words(args)?;
     }
     change_pairs(
         &mut container.labels,
@@ -110,7 +111,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     container
         .env
         .retain(|entry| !flags.env_rm.iter().any(|key| key == env_key(entry)));
-    container.env.extend(each(&flags.env_add, flags::env)?);
+    container.env.extend(each(&flags.env_add, flag_values::env)?);
     container.env = unique_env(std::mem::take(&mut container.env));
     change(&mut container.groups, flags.group_add.clone(), |group| {
         flags.group_rm.contains(group)
@@ -136,7 +137,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
         flags.dns_option_add.clone(),
         |one| flags.dns_option_rm.contains(one),
     );
-    let mounts = each(&flags.mount_add, flags::mount)?;
+    let mounts = each(&flags.mount_add, flag_values::mount)?;
     container.mounts.retain(|mount| {
         !flags.mount_rm.contains(&mount.target)
             && !mounts.iter().any(|new| new.target == mount.target)
@@ -144,7 +145,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     container.mounts.extend(mounts);
     files::change(&mut container.secrets, &flags.secret_add, &flags.secret_rm)?;
     files::change(&mut container.configs, &flags.config_add, &flags.config_rm)?;
-    // What is added is no longer dropped, and the other way round.
+    // Adding a capability cancels an earlier drop, and vice versa.
     let (add, drop) = capabilities(&flags.cap_add, &flags.cap_drop);
     container.capability_add.retain(|cap| !drop.contains(cap));
     container.capability_drop.retain(|cap| !add.contains(cap));
@@ -152,7 +153,7 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     change(&mut container.capability_drop, drop, |_| false);
 
     for text in &flags.network_add {
-        let attachment = flags::network(text)?;
+        let attachment = flag_values::network(text)?;
         if task
             .networks
             .iter()
@@ -170,17 +171,17 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
         host.network_mode.clear();
     }
     task.networks
-        .extend(each(&flags.network_add, flags::network)?);
+        .extend(each(&flags.network_add, flag_values::network)?);
     change_placement(task, flags)?;
-    of_host::update(task, flags)?;
+    host_options::update(task, flags)?;
     change_ports(&mut spec, flags)?;
     common(&mut spec, &flags.common)?;
     Ok(spec)
 }
 
 fn change_placement(task: &mut TaskSpec, flags: &Update) -> Result<(), String> {
-    let preferences = each(&flags.placement_pref_add, flags::preference)?;
-    let gone = each(&flags.placement_pref_rm, flags::preference)?;
+    let preferences = each(&flags.placement_pref_add, flag_values::preference)?;
+    let gone = each(&flags.placement_pref_rm, flag_values::preference)?;
     if flags.constraint_add.is_empty()
         && flags.constraint_rm.is_empty()
         && preferences.is_empty()
@@ -211,14 +212,14 @@ fn change_ports(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
     }
     let mut new = Vec::new();
     for text in &flags.publish_add {
-        new.extend(flags::publish(text)?);
+        new.extend(flag_values::publish(text)?);
     }
     let endpoint = spec.endpoint.get_or_insert_default();
     for text in &flags.publish_rm {
         let gone = removed(text)?;
         endpoint.ports.retain(|old| !gone.is(old));
     }
-    // Several published ports may lead to one inside.
+    // Several published ports may map to one target port.
     for port in new {
         if !endpoint.ports.contains(&port) {
             endpoint.ports.push(port);
@@ -227,7 +228,7 @@ fn change_ports(spec: &mut ServiceSpec, flags: &Update) -> Result<(), String> {
     Ok(())
 }
 
-/// What `--publish-rm` names: a port inside, and perhaps one outside.
+/// The value of `--publish-rm`: a target port and, optionally, a published port.
 struct Removed {
     protocol: PortProtocol,
     target: u32,
@@ -243,10 +244,10 @@ impl Removed {
     }
 }
 
-/// "80", "80/udp", or what `--publish-add` takes.
+/// Parses `--publish-rm`: "80", "80/udp", or the long syntax of `--publish-add`.
 fn removed(text: &str) -> Result<Removed, String> {
     if text.contains('=') {
-        let port = flags::publish(text)?;
+        let port = flag_values::publish(text)?;
         let port = port
             .first()
             .ok_or_else(|| format!("invalid port {text:?}"))?;
@@ -278,7 +279,7 @@ fn each<T>(texts: &[String], read: impl Fn(&str) -> Result<T, String>) -> Result
 }
 
 fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>, String> {
-    texts.iter().map(|text| flags::key_value(text)).collect()
+    texts.iter().map(|text| flag_values::key_value(text)).collect()
 }
 
 fn change_pairs(
@@ -291,7 +292,7 @@ fn change_pairs(
     Ok(())
 }
 
-/// Takes out what is gone, then adds what is new and not there yet.
+/// Removes the items that match `gone`, then appends the items of `add` that are not yet present.
 fn change(list: &mut Vec<String>, add: Vec<String>, gone: impl Fn(&String) -> bool) {
     list.retain(|one| !gone(one));
     for one in add {
@@ -305,7 +306,7 @@ fn env_key(entry: &str) -> &str {
     entry.split('=').next().unwrap_or(entry)
 }
 
-/// Of several values for a variable the last counts, at the place of the first.
+/// Removes duplicate variables, keeping the last value at the position of the first.
 fn unique_env(env: Vec<String>) -> Vec<String> {
     let mut unique: Vec<String> = Vec::with_capacity(env.len());
     for entry in env {
@@ -320,7 +321,7 @@ fn unique_env(env: Vec<String>) -> Vec<String> {
     unique
 }
 
-/// "CAP_NET_ADMIN" for "net_admin"; what is both added and dropped is added.
+/// Normalises capability names ("net_admin" to "CAP_NET_ADMIN"). Adding wins over dropping.
 pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let normal = |caps: &[String]| -> BTreeSet<String> {
         caps.iter()
@@ -339,7 +340,7 @@ pub(crate) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec
     (add.into_iter().collect(), drop)
 }
 
-/// Reads "name:address" or "name=address"; the address may be "host-gateway", or in brackets.
+/// Parses "name:address" or "name=address". The address may be "host-gateway" or in brackets.
 pub(crate) fn host(text: &str) -> Result<String, String> {
     let (name, address) = text
         .split_once(['=', ':'])

@@ -9,12 +9,12 @@ use crate::daemon::Daemon;
 use crate::failure::Result;
 use crate::output;
 
-/// Changes the service and, unless detached, waits until it has converged.
+/// Updates the service and, unless detached, waits until it has converged.
 pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
-    if flags.go_back {
-        return rollback::run(going_back(flags)?, daemon).await;
+    if flags.rollback {
+        return rollback::run(to_rollback(flags)?, daemon).await;
     }
-    // The spec names networks by ID.
+    // The spec refers to networks by ID.
     let others = |name: &&mut String| !["host", "bridge"].contains(&name.as_str());
     for name in flags.network_rm.iter_mut().filter(others) {
         let request = GetNetworkRequest {
@@ -25,7 +25,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
         *name = found.network.unwrap_or_default().id;
     }
     for text in flags.network_add.iter_mut().filter(others) {
-        let target = super::flags::network(text)?.target;
+        let target = crate::flag_values::network(text)?.target;
         let request = GetNetworkRequest {
             r#ref: target.clone(),
             verbose: false,
@@ -38,7 +38,7 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
             id
         };
     }
-    // Asked once, before the spec is written: the registry may take its time.
+    // Resolve the image once, outside the retry loop, since the registry may be slow.
     let mut pinned: Option<ServiceSpec> = None;
     let mut warning = None;
     if let Some(image) = &flags.image {
@@ -70,8 +70,8 @@ pub async fn run(mut flags: Update, daemon: &Daemon) -> Result {
     progress::wait(daemon, &service, &flags.service, flags.common.quiet).await
 }
 
-/// `update --rollback` is another way to write `rollback`.
-fn going_back(flags: Update) -> std::result::Result<rollback::Rollback, String> {
+/// Converts `update --rollback` into the equivalent `rollback` command.
+fn to_rollback(flags: Update) -> std::result::Result<rollback::Rollback, String> {
     let (detach, quiet) = (flags.common.detach, flags.common.quiet);
     let alone = Update {
         common: Common {
@@ -79,7 +79,7 @@ fn going_back(flags: Update) -> std::result::Result<rollback::Rollback, String> 
             quiet,
             ..Common::default()
         },
-        go_back: true,
+        rollback: true,
         service: flags.service.clone(),
         ..Update::default()
     };
@@ -99,16 +99,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn going_back_changes_nothing_else() {
+    fn rollback_excludes_other_flags() {
         let mut flags = Update {
-            go_back: true,
+            rollback: true,
             service: "web".to_owned(),
             ..Update::default()
         };
         flags.common.detach = true;
-        let rollback = going_back(flags.clone()).unwrap();
+        let rollback = to_rollback(flags.clone()).unwrap();
         assert!(rollback.detach && rollback.service == "web");
         flags.common.replicas = "3".parse().ok();
-        assert!(going_back(flags).unwrap_err().contains("--rollback"));
+        assert!(to_rollback(flags).unwrap_err().contains("--rollback"));
     }
 }

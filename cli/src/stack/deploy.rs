@@ -1,4 +1,4 @@
-//! `swarm stack deploy | rm | undo`
+//! `swarm stack deploy`, `config`, `rm` and `undo`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -19,21 +19,21 @@ use crate::output;
 use crate::service::flags::Common;
 use crate::service::{self, image, progress};
 
-/// What a stack is read from.
+/// The flags that select the Compose files, variables and profiles.
 #[derive(clap::Args, Debug)]
 pub struct Files {
     /// Path to a Compose file, or "-" to read from stdin
     #[arg(short, long = "compose-file", required = true)]
     compose_file: Vec<PathBuf>,
-    /// File with the values of ${VARIABLES} (default: .env beside the first Compose file)
+    /// File of variables for interpolation (default: .env next to the first Compose file)
     #[arg(long)]
     env_file: Vec<PathBuf>,
-    /// Also the services of this profile
+    /// Enable the services of a profile
     #[arg(long)]
     profile: Vec<String>,
 }
 
-/// Output the Compose files as one, merged and with their variables filled in
+/// Output the final Compose file, after merging and interpolation
 #[derive(clap::Args, Debug)]
 pub struct Config {
     #[command(flatten)]
@@ -48,10 +48,11 @@ pub struct Deploy {
     /// Prune services, networks, secrets and configs that are no longer in the file
     #[arg(long)]
     prune: bool,
-    /// Show what would be done, and do nothing
+    /// Show the planned changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Query the registry to resolve image digest and supported platforms ("always", "changed", "never")
+    /// Query the registry to resolve image digest and supported platforms ("always", "changed",
+    /// "never")
     #[arg(long, default_value = "always")]
     resolve_image: String,
     /// Send registry authentication details to Swarm agents
@@ -63,28 +64,28 @@ pub struct Deploy {
     /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-    /// Its name
+    /// Stack name
     stack: String,
 }
 
-/// Remove the services, networks, secrets and configs of stacks
+/// Remove one or more stacks, with their services, networks, secrets and configs
 #[derive(clap::Args, Debug)]
 pub struct Rm {
     /// Do not wait for stack removal
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true")]
     detach: std::primitive::bool,
-    /// The stacks
+    /// Stack names
     #[arg(required = true)]
     stacks: Vec<String>,
 }
 
-/// Take the last deployment of a stack back
+/// Revert the last deployment of a stack
 #[derive(clap::Args, Debug)]
 pub struct Undo {
-    /// Show what would be done, and do nothing
+    /// Show the planned changes without applying them
     #[arg(long)]
     dry_run: bool,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
@@ -94,7 +95,7 @@ impl Files {
         load: impl FnOnce(&compose::Input<'_>) -> std::result::Result<T, Vec<compose::Problem>>,
     ) -> Result<T> {
         let current_dir =
-            std::env::current_dir().map_err(|error| format!("where am I? {error}"))?;
+            std::env::current_dir().map_err(|error| format!("cannot determine the current directory: {error}"))?;
         let loaded = load(&compose::Input {
             files: &self.compose_file,
             current_dir: &current_dir,
@@ -103,20 +104,20 @@ impl Files {
             profiles: &self.profile,
             read: &read,
         });
-        loaded.map_err(|problems| told(&problems))
+        loaded.map_err(|problems| to_failure(&problems))
     }
 }
 
-fn told(problems: &[compose::Problem]) -> Failure {
+fn to_failure(problems: &[compose::Problem]) -> Failure {
     Failure::Lines(problems.iter().map(ToString::to_string).collect())
 }
 
-/// Prints the files as one.
+/// Prints the merged Compose file.
 pub fn config(flags: &Config) -> Result {
     output::print(&output::Text::document(&flags.files.load(compose::merged)?))
 }
 
-/// Reads the files, and lets the managers make the cluster so.
+/// Loads the Compose files and sends the stack to the managers, which apply it.
 pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
     if !["always", "changed", "never"].contains(&flags.resolve_image.as_str()) {
         return Err(format!(
@@ -140,7 +141,7 @@ pub async fn run(flags: Deploy, daemon: &Daemon) -> Result {
         }
     }
     if !missing.is_empty() {
-        return Err(told(&missing));
+        return Err(to_failure(&missing));
     }
     stack.warnings.iter().for_each(|text| output::warn(text));
     let known = services_of(daemon, &flags.stack).await?;
@@ -182,14 +183,15 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
         Some("-") => Box::new(io::stdin()),
         _ => Box::new(std::fs::File::open(path)?),
     };
-    // Some files have no end.
+    // Bound the read: a pipe or a device may be endless.
     let mut text = Vec::new();
     file.take(compose::FILE_MAX as u64 + 1)
         .read_to_end(&mut text)?;
     Ok(text)
 }
 
-/// Puts the digest of the image into the spec, or the one that the service has, if its image is still the same.
+/// Pins the image to a digest. Keeps the deployed digest if the image reference is unchanged,
+/// unless `--resolve-image` is "always".
 async fn pin(
     daemon: &Daemon,
     flags: &Deploy,
@@ -224,7 +226,7 @@ async fn send(daemon: &Daemon, parts: Vec<Part>) -> Result<StackPlan> {
     Ok(daemon.control().deploy_stack(parts).await?.into_inner())
 }
 
-/// A line for each change, in Docker's words.
+/// Prints one line per change, in Docker's wording.
 fn show(plan: &StackPlan, dry_run: bool) -> Result {
     for step in &plan.steps {
         let (done, planned) = match step.action() {
@@ -255,7 +257,7 @@ fn line(step: &StackStep, verb: &str) -> String {
     format!("{verb} {} {}{detail}", step.kind().word(), step.name)
 }
 
-/// Removes everything of the stacks.
+/// Removes all objects of each stack.
 pub async fn remove(flags: Rm, daemon: &Daemon) -> Result {
     let mut missing = Vec::new();
     for stack in flags.stacks {
@@ -278,7 +280,7 @@ pub async fn remove(flags: Rm, daemon: &Daemon) -> Result {
     output::list::finish(&missing)
 }
 
-/// Returns when the last task of these services has gone.
+/// Waits until all tasks of these services have been removed.
 async fn wait_gone(daemon: &Daemon, services: Vec<String>) -> Result {
     if services.is_empty() {
         return Ok(());
@@ -306,7 +308,7 @@ async fn wait_gone(daemon: &Daemon, services: Vec<String>) -> Result {
     Ok(())
 }
 
-/// Takes the last deployment back.
+/// Reverts the last deployment.
 pub async fn undo(flags: Undo, daemon: &Daemon) -> Result {
     let request = UndoStackRequest {
         name: flags.stack,

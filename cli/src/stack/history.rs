@@ -7,15 +7,15 @@ use crate::failure::Result;
 use crate::output::human::{ago, now};
 use crate::output::list::{self, Columns, Format, Row};
 
-/// Changed objects that are named.
+/// Maximum number of changed objects listed per deployment.
 const NAMED_MAX: usize = 4;
 
-/// List the deployments of a stack that `swarm stack undo` can take back
+/// List the deployments of a stack that `swarm stack undo` can revert
 #[derive(clap::Args, Debug)]
 pub struct History {
     #[command(flatten)]
     format: Format,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
@@ -26,7 +26,7 @@ const COLUMNS: Columns = &[
     ("Note", "NOTE"),
 ];
 
-/// Prints the deployments, the last one first.
+/// Prints the deployments, newest first.
 pub async fn run(flags: History, daemon: &Daemon) -> Result {
     let request = GetStackHistoryRequest { name: flags.stack };
     let history = daemon.control().get_stack_history(request).await?;
@@ -46,8 +46,8 @@ fn row(one: &StackDeployment, all: &[StackDeployment]) -> Row {
     let undone = all.iter().find(|other| other.undoes == one.number);
     let note = match (one.undoes, undone) {
         (0, None) => String::new(),
-        (0, Some(by)) => format!("taken back by {}", by.number),
-        (undoes, _) => format!("takes back {undoes}"),
+        (0, Some(by)) => format!("reverted by {}", by.number),
+        (undoes, _) => format!("reverts {undoes}"),
     };
     Row::new([
         ("Deployment", one.number.to_string()),

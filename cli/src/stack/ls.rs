@@ -1,4 +1,4 @@
-//! `swarm stack ls | services`
+//! `swarm stack ls` and `swarm stack services`.
 
 use std::collections::BTreeMap;
 
@@ -47,11 +47,11 @@ pub async fn run(flags: Ls, daemon: &Daemon) -> Result {
 pub struct Services {
     #[command(flatten)]
     list: service::ls::Ls,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
-/// Prints them as `service ls` does.
+/// Prints the stack's services in the format of `service ls`.
 pub async fn services(mut flags: Services, daemon: &Daemon) -> Result {
     if super::services_of(daemon, &flags.stack).await?.is_empty() {
         return Err(nothing_in(&flags.stack).into());

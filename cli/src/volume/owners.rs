@@ -2,25 +2,26 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::engine::{Call, Engine};
+use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
 use crate::output;
 use crate::output::list::table;
 
-/// Decide which deployers may mount a volume of this node
+/// Set which deployers (users with the "deploy" role) may mount a volume on this node
 #[derive(clap::Args, Clone, Debug)]
 #[command(group = clap::ArgGroup::new("to").required(true))]
 pub struct Assign {
-    /// Deployers whose --limit matches these labels, and those without one; repeat it for several teams
+    /// Allow deployers whose --limit matches these labels, and deployers without a --limit; repeat
+    /// for several teams
     #[arg(long, group = "to", value_name = "KEY=VALUE[,KEY=VALUE]")]
     owner: Vec<String>,
-    /// Only deployers without a --limit
+    /// Allow only deployers without a --limit
     #[arg(long, group = "to")]
     deployers: bool,
-    /// No deployer
+    /// Allow only admins, and no deployers
     #[arg(long, group = "to")]
     admins: bool,
-    /// The volumes
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
@@ -41,15 +42,15 @@ pub async fn assign(flags: Assign, engine: &Engine) -> Result {
     };
     let body = json!({ "Owners": owners });
     let assign = async |name: &str| {
-        let call = Call::post(&["volumes", name, "owners"]);
-        engine.tell(call, &body).await
+        let call = ApiRequest::post(&["volumes", name, "owners"]);
+        engine.call_json(call, &body).await
     };
     crate::container::each(&flags.volumes, assign).await
 }
 
 /// Prints a row for each owner of each volume.
 pub async fn list(engine: &Engine) -> Result {
-    let volumes = engine.call(Call::get(&["volume-owners"])).await?;
+    let volumes = engine.call(ApiRequest::get(&["volume-owners"])).await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut rows = vec![
         ["VOLUME NAME", "ACCESS", "OWNER"]

@@ -1,4 +1,4 @@
-//! Checks the command line against those of all releases.
+//! Checks that the command line stays compatible with every release.
 
 #[path = "../../../../tests/compat/command_line.rs"]
 mod command_line;
@@ -10,12 +10,12 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _, value_parser};
 use self::command_line::describe;
 use self::interface::Interface;
 use crate::Cli;
-use crate::arguments::{adapted, may_say_so, next_word_is_the_value};
+use crate::arguments::{adapted, allow_explicit_bool, next_word_is_the_value};
 
 #[test]
 fn commands_and_flags_of_every_release_are_kept() {
     let program = adapted(Cli::command(), &|arg| {
-        may_say_so(next_word_is_the_value(arg))
+        allow_explicit_bool(next_word_is_the_value(arg))
     });
     interface::check_text("swarm.txt", &describe(program));
 }

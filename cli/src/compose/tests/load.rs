@@ -1,4 +1,4 @@
-//! The loader on whole files: what it makes of them, and what it says of wrong ones.
+//! Tests of the specs that the loader produces from whole files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,10 +10,10 @@ use swarm_proto::v1::{
     TaskSpec, service_mode::Mode,
 };
 
-use crate::compose::test_files::{BESIDE, GOOD};
+use crate::compose::test_files::{SUPPORT_FILES, VALID};
 use crate::compose::{Input, Problem, Stack, deploy, keys, load, merged};
 
-/// Loads `compose.yaml` of `/srv/app` with other files beside it. Problems are as a person sees them.
+/// Loads `/srv/app/compose.yaml` with `others` next to it. Problems are formatted as for the user.
 pub fn loaded(text: &str, others: &[(&str, &str)], args: &[&str]) -> Result<Stack, Vec<String>> {
     read(text, others, args, |input| load("shop", input))
 }
@@ -25,7 +25,7 @@ fn read<T>(
     load: impl FnOnce(&Input<'_>) -> Result<T, Vec<Problem>>,
 ) -> Result<T, Vec<String>> {
     let mut files: BTreeMap<PathBuf, &str> = BTreeMap::new();
-    for (name, text) in BESIDE.iter().chain(others).chain(&[("compose.yaml", text)]) {
+    for (name, text) in SUPPORT_FILES.iter().chain(others).chain(&[("compose.yaml", text)]) {
         files.insert(Path::new("/srv/app").join(name), text);
     }
     let read = |path: &Path| match files.get(&Path::new("/srv/app").join(path)) {
@@ -58,7 +58,7 @@ fn read<T>(
 }
 
 #[test]
-fn the_files_as_one_can_be_read_again() {
+fn merged_output_round_trips() {
     let text = "services:\n  web:\n    image: nginx\n    command: [\"sh\", \"-c\", 'a: $$B # \"c\"']\n    environment: {A: \"1\", B: yes, C: }\n    ports: []\n";
     let of = |text: &str| read(text, &[], &[], merged).unwrap();
     let once = of(text);
@@ -67,7 +67,7 @@ fn the_files_as_one_can_be_read_again() {
 }
 
 fn good(name: &str) -> Stack {
-    let (_, text) = GOOD.iter().find(|(known, _)| *known == name).unwrap();
+    let (_, text) = VALID.iter().find(|(known, _)| *known == name).unwrap();
     loaded(text, &[], &[]).unwrap()
 }
 
@@ -84,7 +84,7 @@ fn container<'a>(stack: &'a Stack, name: &str) -> &'a ContainerSpec {
     task(stack, name).container.as_ref().unwrap()
 }
 
-/// One service `web` with these keys, in the form of a flow map.
+/// Loads a single service `web` with `keys`, written in YAML flow style.
 fn web(keys: &str) -> Result<Stack, Vec<String>> {
     loaded(
         &format!("services: {{web: {{image: nginx, {keys}}}}}"),
@@ -95,7 +95,7 @@ fn web(keys: &str) -> Result<Stack, Vec<String>> {
 
 #[test]
 fn published_files_load() {
-    for (name, text) in GOOD {
+    for (name, text) in VALID {
         let stack =
             loaded(text, &[], &[]).unwrap_or_else(|problems| panic!("{name}: {problems:#?}"));
         assert!(!stack.services.is_empty(), "{name}");
@@ -134,12 +134,12 @@ fn objects_are_named_as_docker_names_them() {
     assert_eq!(stack.secrets[0].data.as_ref(), b"secret\n");
     assert_eq!(
         stack.warnings,
-        ["compose.yaml:2: version: has no effect: leave it out"]
+        ["compose.yaml:2: version: has no effect: remove it"]
     );
 }
 
 #[test]
-fn what_others_have_made_is_only_named() {
+fn external_objects_are_referenced_but_not_created() {
     let stack = good("proxy");
     assert!(stack.networks.is_empty());
     let whoami = task(&stack, "shop_whoami");
@@ -202,7 +202,7 @@ fn services_wait_for_others_and_for_jobs() {
     assert_eq!(container.env, ["GREETING=a b", "QUEUE=default"]);
     assert_eq!(container.args, ["./manage", "work"]);
     assert_eq!(container.stop_grace_period.unwrap().seconds, 120);
-    let (_, text) = GOOD.iter().find(|(name, _)| *name == "queue").unwrap();
+    let (_, text) = VALID.iter().find(|(name, _)| *name == "queue").unwrap();
     let stack = loaded(text, &[], &["--profile", "debug"]).unwrap();
     assert!(task(&stack, "shop_debug").host.as_ref().unwrap().open_stdin);
 }
@@ -292,7 +292,7 @@ fn keys_reach_their_fields() {
 }
 
 #[test]
-fn what_is_not_said_stays_absent() {
+fn omitted_keys_stay_unset() {
     let stack = web("expose: [80]").unwrap();
     let task = task(&stack, "shop_web");
     assert!(task.host.is_none() && task.resources.is_none() && task.restart.is_none());
@@ -369,7 +369,7 @@ fn projects_are_included_with_their_own_paths_and_variables() {
         )
         .unwrap_err(),
         [
-            "db/compose.yaml:2: services.web: this name is also in compose.yaml:2: rename one of them"
+            "db/compose.yaml:2: services.web: this name is already defined at compose.yaml:2: rename one of them"
         ]
     );
 }
@@ -381,25 +381,25 @@ fn standard_input_is_a_file_of_this_directory() {
     assert_eq!(container(&stack, "shop_web").mounts[0].source, "/srv/app/a");
     assert_eq!(
         loaded("", &[("-", "a: 1")], &["-c", "-"]).unwrap_err(),
-        ["standard input:1: a: there is no such key"]
+        ["standard input:1: a: unknown key"]
     );
 }
 
 #[test]
-fn a_variable_without_a_value_is_told_once() {
+fn an_unset_variable_is_reported_once() {
     let text = "services:\n  a: {image: 'a:x$NONE'}\n  b: {image: 'b:x$NONE'}";
     assert_eq!(
         loaded(text, &[], &[]).unwrap().warnings,
-        ["compose.yaml:2: services.a.image: the variable NONE is not set: it is left empty"]
+        ["compose.yaml:2: services.a.image: the variable NONE is not set: using an empty string"]
     );
 }
 
 #[test]
-fn every_key_stands_in_the_documentation() {
+fn every_key_is_documented() {
     let table = include_str!("../../../../docs/compose-file.md");
     let (services, deployment) = table.split_once("## `deploy`").unwrap();
     for (part, known) in [
-        (services, keys::of_service()),
+        (services, keys::service_keys()),
         (deployment, deploy::KEYS.to_vec()),
     ] {
         for key in known {
@@ -408,7 +408,7 @@ fn every_key_stands_in_the_documentation() {
     }
 }
 
-/// Words that mean something in these files.
+/// Tokens that are significant in Compose files.
 const WORDS: [&str; 24] = [
     ": ",
     "- ",
@@ -438,23 +438,23 @@ const WORDS: [&str; 24] = [
 
 proptest! {
     #[test]
-    fn no_text_makes_it_panic(words in prop::collection::vec((0..WORDS.len(), "[a-z0-9:/=.-]{0,6}"), 0..40)) {
+    fn arbitrary_text_never_panics(words in prop::collection::vec((0..WORDS.len(), "[a-z0-9:/=.-]{0,6}"), 0..40)) {
         let text: String = words.iter().map(|(word, text)| format!("{}{text}", WORDS[*word])).collect();
         let _ = loaded(&text, &[], &[]);
     }
 
     #[test]
-    fn no_slip_makes_it_panic(
-        file in 0..GOOD.len(),
-        slips in prop::collection::vec((any::<prop::sample::Index>(), 0..WORDS.len(), 0..30_usize), 1..6),
+    fn mutated_files_never_panic(
+        file in 0..VALID.len(),
+        typos in prop::collection::vec((any::<prop::sample::Index>(), 0..WORDS.len(), 0..30_usize), 1..6),
     ) {
-        let mut text: Vec<char> = GOOD[file].1.chars().collect();
-        for (at, word, gone) in slips {
+        let mut text: Vec<char> = VALID[file].1.chars().collect();
+        for (at, word, gone) in typos {
             let at = at.index(text.len());
             let end = text.len().min(at + gone);
             text.splice(at..end, WORDS[word].chars());
         }
         let text: String = text.into_iter().collect();
-        let _ = loaded(&text, &[("over.yaml", GOOD[file].1)], &["-c", "over.yaml"]);
+        let _ = loaded(&text, &[("over.yaml", VALID[file].1)], &["-c", "over.yaml"]);
     }
 }

@@ -1,20 +1,20 @@
 use serde_json::{Value, json};
 
 use crate::Command;
-use crate::container::Command as OfContainer;
+use crate::container::Command as ContainerCommand;
 
 fn body(words: &[&str]) -> Result<Value, String> {
     let words = ["swarm", "create"].iter().chain(words);
     let words = words.map(std::ffi::OsString::from);
     let cli = crate::arguments::parse(words).map_err(|error| crate::arguments::usage(&error))?;
     match cli.command {
-        Command::Container(OfContainer::Create(flags)) => super::create(&flags),
+        Command::Container(ContainerCommand::Create(flags)) => super::create(&flags),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn what_is_after_the_image_is_the_command() {
+fn arguments_after_the_image_are_the_command() {
     let body = body(&["-it", "-h", "box", "busybox", "ls", "-l", "--help"]).unwrap();
     assert_eq!(body["Cmd"], json!(["ls", "-l", "--help"]));
     assert_eq!(body["Hostname"], "box");
@@ -110,13 +110,13 @@ fn ports_volumes_and_limits_are_in_dockers_form() {
 }
 
 #[test]
-fn a_container_has_places_on_its_networks() {
-    let places = |words: &[&str]| {
+fn network_flags_become_endpoints() {
+    let endpoints = |words: &[&str]| {
         let body = body(&[words, &["x"]].concat())?;
-        let places = body["NetworkingConfig"]["EndpointsConfig"].clone();
-        Ok::<_, String>((body["HostConfig"]["NetworkMode"].clone(), places))
+        let endpoints = body["NetworkingConfig"]["EndpointsConfig"].clone();
+        Ok::<_, String>((body["HostConfig"]["NetworkMode"].clone(), endpoints))
     };
-    let (mode, all) = places(&[
+    let (mode, all) = endpoints(&[
         "--network",
         "a",
         "--ip",
@@ -136,15 +136,15 @@ fn a_container_has_places_on_its_networks() {
         })
     );
     assert_eq!(
-        places(&["--net", "host"]).unwrap(),
+        endpoints(&["--net", "host"]).unwrap(),
         (json!("host"), json!({}))
     );
-    assert!(places(&["--net", "host", "--net", "a"]).is_err());
-    assert!(places(&["--ip", "10.0.0.5"]).is_err());
+    assert!(endpoints(&["--net", "host", "--net", "a"]).is_err());
+    assert!(endpoints(&["--ip", "10.0.0.5"]).is_err());
 }
 
 #[test]
-fn what_makes_no_sense_is_named() {
+fn errors_quote_the_invalid_value() {
     for (words, what) in [
         (["-v", "data"], "data"),
         (["-p", "99999:80"], "99999"),

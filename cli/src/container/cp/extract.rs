@@ -1,7 +1,7 @@
 //! Extracts an archive from a container into a local directory. Blocking.
 //!
-//! The container controls the archive and, through earlier copies, what the directory already holds.
-//! Each path is therefore opened one component at a time without following links, and nothing recurses.
+//! The container controls the archive and, through earlier copies, the directory's contents. Each
+//! path is therefore opened one component at a time without following links, and nothing recurses.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
@@ -19,7 +19,7 @@ use tar::{Entry, EntryType, Header};
 
 use super::at;
 
-/// Most components in a path. The daemon archives no more than 1,000 levels.
+/// Maximum number of components in a path. The daemon archives no more than 1,000 levels.
 const DEPTH_MAX: usize = 2048;
 /// Opens a directory only to resolve names in it, which needs no read permission.
 const LOOKUP: OFlag = OFlag::O_PATH
@@ -28,8 +28,9 @@ const LOOKUP: OFlag = OFlag::O_PATH
 
 /// Extracts an archive of one file or directory as `name` in `directory`, or as `directory` itself.
 ///
-/// As with `docker cp`, a file replaces a file or a link, directories are merged, and a directory neither
-/// replaces nor is replaced by anything else. Each file is replaced atomically. Owners are not restored.
+/// As with `docker cp`, a file replaces a file or a link, directories are merged, and a directory
+/// neither replaces nor is replaced by anything else. Each file is replaced atomically. Owners are
+/// not restored.
 pub fn extract(archive: impl Read, directory: &Path, name: Option<&OsStr>) -> io::Result<()> {
     let root = open(directory, LOOKUP, Mode::empty());
     let mut extractor = Extractor {
@@ -49,11 +50,11 @@ struct Extractor<'a> {
     root: OwnedFd,
     /// The path of `root`, for messages.
     directory: &'a Path,
-    /// What `top` is renamed to.
+    /// The local name that replaces `top`.
     name: PathBuf,
     /// The first component of the first entry; empty for "./".
     top: Option<PathBuf>,
-    /// Saves walking from the root for each entry of a directory.
+    /// The last parent directory opened, cached to avoid walking from the root for each entry.
     last_parent: Option<(PathBuf, OwnedFd)>,
     /// New directories. They get their modes and times last, since they may be read-only.
     created: Vec<(PathBuf, Attributes)>,
@@ -74,7 +75,7 @@ impl Extractor<'_> {
     fn local_path(&mut self, archived: &Path) -> io::Result<PathBuf> {
         let outside = || {
             invalid(format!(
-                "the archive has {archived:?}, which is outside the copied path"
+                "the archive contains {archived:?}, which is outside the copied path"
             ))
         };
         let mut path = PathBuf::new();
@@ -131,7 +132,7 @@ impl Extractor<'_> {
         replaced
     }
 
-    /// Creates anything but a directory under a name that does not exist yet.
+    /// Creates a non-directory entry under a name that does not exist yet.
     fn create(
         &mut self,
         entry: &mut Entry<'_, impl Read>,
@@ -152,12 +153,12 @@ impl Extractor<'_> {
                 let mode = Mode::from_bits_truncate(entry.header().mode()?);
                 mkfifoat(parent, name, mode)?;
             }
-            // Devices become empty files: a container gives nobody access to this machine's devices.
+            // Devices become empty files, so a container cannot grant access to local devices.
             _ => {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
                 let mut file = File::from(openat(parent, name, flags, Mode::S_IRUSR)?);
                 if io::copy(entry, &mut file)? < entry.size() {
-                    return Err(invalid("the archive ends within this file".to_owned()));
+                    return Err(invalid("the archive is truncated within this file".to_owned()));
                 }
                 Attributes::of(entry.header())?.apply(&file)?;
             }
@@ -165,7 +166,7 @@ impl Extractor<'_> {
         Ok(())
     }
 
-    /// Opens the directory that holds `path`, creating those that the archive has no entry for.
+    /// Opens the parent directory of `path`, creating directories that the archive omits.
     fn open_parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
         let parent = path.parent().unwrap_or(path);
         let known = self.last_parent.take();
@@ -201,7 +202,7 @@ impl Extractor<'_> {
     }
 }
 
-/// What is restored of a file or directory besides its contents.
+/// The restored metadata of a file or directory.
 struct Attributes {
     mode: u32,
     modified: Option<SystemTime>,
@@ -235,7 +236,7 @@ fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     })
 }
 
-/// A name that neither another copy nor the container can predict.
+/// Returns a name that neither another copy nor the container can predict.
 fn temporary_name() -> OsString {
     use std::hash::{BuildHasher as _, RandomState};
     format!(".swarm-cp-{:016x}", RandomState::new().hash_one(0)).into()

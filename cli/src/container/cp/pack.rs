@@ -1,6 +1,7 @@
 //! Archives a local file or directory for upload to a container. Blocking.
 //!
-//! `tar::Builder`'s own walker reads each file to its end, so a file that changes size corrupts the archive.
+//! `tar::Builder`'s own walker reads each file to its end, so a file that changes size corrupts the
+//! archive.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -13,18 +14,21 @@ use tar::{Builder, Header};
 
 use super::at;
 
-/// Writes a tar archive that has `source` under `name`. With `follow`, `source` itself may be a link to what is copied.
+/// Writes a tar archive that contains `source` as `name`. With `follow`, `source` is resolved first
+/// if it is a symbolic link.
 ///
-/// A file that grows is archived up to the size it had when it was opened. Sockets are skipped, as in Docker.
+/// A file that grows is archived up to its size when opened. Sockets are skipped, as in Docker.
 ///
 /// # Errors
-/// A file cannot be read or shrinks while it is read. The error names it, and the archive ends where the error occurred.
+/// Fails if a file cannot be read or shrinks while it is read. The error names the file, and the
+/// archive is truncated at that point.
 pub fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn Write) -> io::Result<()> {
     let source = match follow {
         true => fs::canonicalize(source).map_err(|error| at(source, error))?,
         false => source.to_owned(),
     };
-    // Dropping a builder writes the end marker. After an error, its zeros could pass for the rest of a file.
+    // Dropping a builder writes the end marker. After an error, its zeros could pass for the rest
+    // of a file.
     let mut archive = ManuallyDrop::new(Builder::new(out));
     let mut pending = vec![(source, PathBuf::from(name))];
     while let Some((path, name)) = pending.pop() {
@@ -33,7 +37,8 @@ pub fn pack(source: &Path, name: &str, follow: bool, out: &mut dyn Write) -> io:
     archive.finish()
 }
 
-/// Appends one entry. For a directory, adds the local path and the archive name of each child to `pending`.
+/// Appends one entry. For a directory, adds the local path and the archive name of each child to
+/// `pending`.
 fn append<W: Write>(
     archive: &mut Builder<W>,
     path: &Path,
@@ -98,7 +103,8 @@ mod tests {
 
     use super::*;
 
-    /// Collects an archive. Sets the length of `file` on each write, so first between its header and its data.
+    /// Collects an archive, and resizes `file` on each write: first between its header and its
+    /// data.
     struct Resizing {
         file: File,
         length: u64,

@@ -1,18 +1,18 @@
-//! The functions of templates: Go's own, and those that Docker adds.
+//! Template functions: Go's built-ins and Docker's additions.
 
 use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// Characters that `pad` and `printf` fill in at most.
+/// Maximum number of padding characters for `pad` and `printf`.
 const FILL_MAX: usize = 1024;
 
-/// Calls one by its name.
+/// Calls the template function `name`.
 pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
-    let text = |place: usize| args.get(place).map(show).unwrap_or_default();
+    let text = |position: usize| args.get(position).map(show).unwrap_or_default();
     let last = || args.last().map(show).unwrap_or_default();
-    let number = |place: usize| {
-        let value = args.get(place).and_then(Value::as_u64).unwrap_or(0);
+    let number = |position: usize| {
+        let value = args.get(position).and_then(Value::as_u64).unwrap_or(0);
         usize::try_from(value).unwrap_or(0).min(FILL_MAX)
     };
     let least = |count: usize| match args.len() < count {
@@ -79,7 +79,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         "split" => text(0).split(text(1).as_str()).map(Value::from).collect(),
         "truncate" => text(0).chars().take(number(1)).collect::<String>().into(),
         "pad" => {
-            let fill = |place| " ".repeat(number(place));
+            let fill = |position| " ".repeat(number(position));
             format!("{}{}{}", fill(1), text(0), fill(2)).into()
         }
         "print" => args.iter().map(show).collect::<String>().into(),
@@ -99,7 +99,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
     })
 }
 
-/// The first that is true, or is not; otherwise the last.
+/// Implements `and` and `or`: returns the first argument whose truth is `wanted`, or else the last.
 fn chosen(args: &[Value], wanted: bool) -> Value {
     let found = args.iter().find(|value| truth(value) == wanted);
     found.or(args.last()).cloned().unwrap_or(Value::Null)
@@ -126,12 +126,12 @@ fn compare(one: &Value, other: &Value) -> Result<Ordering, String> {
 fn index(value: &Value, key: &Value) -> Result<Value, String> {
     match (value, key) {
         (Value::Object(map), Value::String(key)) => {
-            // As Go shows what a map of texts does not have.
+            // In Go, a missing key of a string map yields the empty string.
             Ok(map.get(key).cloned().unwrap_or_else(|| "".into()))
         }
         (Value::Array(items), Value::Number(_)) => key
             .as_u64()
-            .and_then(|place| items.get(usize::try_from(place).ok()?))
+            .and_then(|position| items.get(usize::try_from(position).ok()?))
             .cloned()
             .ok_or_else(|| format!("template: error calling index: index out of range: {key}")),
         (Value::Null, _) => Err("template: error calling index: index of untyped nil".to_owned()),
@@ -142,25 +142,25 @@ fn index(value: &Value, key: &Value) -> Result<Value, String> {
 }
 
 fn slice(value: &Value, from: Option<&Value>, to: Option<&Value>) -> Result<Value, String> {
-    let place = |at: Option<&Value>, otherwise: usize| match at {
+    let position = |at: Option<&Value>, otherwise: usize| match at {
         Some(at) => at.as_u64().and_then(|at| usize::try_from(at).ok()),
         None => Some(otherwise),
     };
     let cut = match value {
-        Value::String(text) => place(from, 0)
-            .zip(place(to, text.len()))
+        Value::String(text) => position(from, 0)
+            .zip(position(to, text.len()))
             .and_then(|(from, to)| text.get(from..to))
             .map(Value::from),
-        Value::Array(items) => place(from, 0)
-            .zip(place(to, items.len()))
+        Value::Array(items) => position(from, 0)
+            .zip(position(to, items.len()))
             .and_then(|(from, to)| items.get(from..to))
             .map(|items| items.to_vec().into()),
-        _ => return Err("template: error calling slice: can't slice this".to_owned()),
+        _ => return Err("template: error calling slice: can't slice a value of this type".to_owned()),
     };
     cut.ok_or_else(|| "template: error calling slice: index out of range".to_owned())
 }
 
-/// `%s %v %d %q %t %f %x %%` with `-`, `0`, a width and a precision.
+/// Implements `printf` for `%s %v %d %q %t %f %x %%`, with `-`, `0`, a width and a precision.
 fn printf(format: &str, args: &[Value]) -> String {
     let mut out = String::new();
     let mut args = args.iter();
@@ -225,7 +225,7 @@ fn digits(text: &str) -> (usize, &str) {
     (number.min(FILL_MAX), rest)
 }
 
-/// What `if` takes for true.
+/// Returns whether `if` treats the value as true.
 pub fn truth(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -237,7 +237,7 @@ pub fn truth(value: &Value) -> bool {
     }
 }
 
-/// A value as Go prints it.
+/// Formats a value as Go does.
 pub fn show(value: &Value) -> String {
     match value {
         Value::Null => "<no value>".to_owned(),

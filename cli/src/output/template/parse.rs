@@ -1,22 +1,22 @@
-//! Reads a template.
+//! The parser for Go templates.
 
 use serde_json::{Number, Value};
 
 use super::{Node, Part, Pipeline};
 
-/// Nesting of blocks and parentheses.
+/// Maximum nesting depth of blocks and parentheses.
 const DEPTH_MAX: usize = 16;
 
-/// What ends a block.
+/// The terminator of a block.
 #[derive(Clone, Debug, PartialEq)]
 enum Closing {
     Text,
     End,
-    /// With the words after `else`.
+    /// `else`, with the rest of its action.
     Else(String),
 }
 
-/// The nodes of a whole template.
+/// Parses a whole template.
 pub fn template(text: &str) -> Result<Vec<Node>, String> {
     let unescaped = text.replace("\\t", "\t").replace("\\n", "\n");
     let mut reader = Reader {
@@ -25,23 +25,23 @@ pub fn template(text: &str) -> Result<Vec<Node>, String> {
     };
     match reader.block(0)? {
         (nodes, Closing::Text) => Ok(nodes),
-        (_, Closing::End) => Err(wrong("unexpected {{end}}")),
-        (_, Closing::Else(_)) => Err(wrong("unexpected {{else}}")),
+        (_, Closing::End) => Err(parse_error("unexpected {{end}}")),
+        (_, Closing::Else(_)) => Err(parse_error("unexpected {{else}}")),
     }
 }
 
-fn wrong(what: &str) -> String {
+fn parse_error(what: &str) -> String {
     format!("template parsing error: {what}")
 }
 
 struct Reader<'a> {
     rest: &'a str,
-    /// The action before ended with `-}}`: white space that follows is left out.
+    /// The previous action ended with `-}}`, so the following whitespace is trimmed.
     trim: bool,
 }
 
 impl Reader<'_> {
-    /// The text before the next action, and the action; `None` at the end.
+    /// Returns the text before the next action, and the action (`None` at the end of the template).
     fn next(&mut self) -> Result<(String, Option<String>), String> {
         let (text, after) = match self.rest.split_once("{{") {
             Some((text, after)) => (text, Some(after)),
@@ -59,7 +59,7 @@ impl Reader<'_> {
             text
         };
         let after = trims.unwrap_or(after);
-        let close = close(after).ok_or_else(|| wrong("unclosed action"))?;
+        let close = close(after).ok_or_else(|| parse_error("unclosed action"))?;
         let action = &after[..close];
         self.rest = &after[close + 2..];
         let trimmed = action.strip_suffix(" -");
@@ -72,7 +72,7 @@ impl Reader<'_> {
 
     fn block(&mut self, depth: usize) -> Result<(Vec<Node>, Closing), String> {
         if depth > DEPTH_MAX {
-            return Err(wrong("nested too deeply"));
+            return Err(parse_error("nested too deeply"));
         }
         let mut nodes = Vec::new();
         loop {
@@ -96,7 +96,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A block and what follows its `else`, up to its `end`.
+    /// Parses an `if`, `with` or `range` block, including its `else` branch, up to its `end`.
     fn compound(&mut self, keyword: &str, rest: &str, depth: usize) -> Result<Node, String> {
         let (names, over) = match assigned(rest) {
             Some((names, rest)) => (names, pipeline(rest, depth)?),
@@ -107,18 +107,18 @@ impl Reader<'_> {
             Closing::End => Vec::new(),
             Closing::Else(words) if words.is_empty() => match self.block(depth + 1)? {
                 (nodes, Closing::End) => nodes,
-                _ => return Err(wrong("expected {{end}}")),
+                _ => return Err(parse_error("expected {{end}}")),
             },
             Closing::Else(words) => {
                 let (keyword, rest) = words
                     .split_once(char::is_whitespace)
                     .unwrap_or((&words, ""));
                 if !matches!(keyword, "if" | "with") {
-                    return Err(wrong(&format!("unexpected {keyword:?} after else")));
+                    return Err(parse_error(&format!("unexpected {keyword:?} after else")));
                 }
                 vec![self.compound(keyword, rest, depth + 1)?]
             }
-            Closing::Text => return Err(wrong("unexpected EOF")),
+            Closing::Text => return Err(parse_error("unexpected EOF")),
         };
         Ok(match keyword {
             "range" => Node::Range(names, over, body, other),
@@ -128,18 +128,18 @@ impl Reader<'_> {
     }
 }
 
-/// Where an action ends: `}}` outside of quotes.
+/// Finds the end of an action: the first `}}` outside quotes.
 fn close(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut escaped = false;
-    for (place, char) in text.char_indices() {
+    for (position, char) in text.char_indices() {
         match quote {
             _ if escaped => escaped = false,
             Some('"') if char == '\\' => escaped = true,
             Some(open) if char == open => quote = None,
             Some(_) => {}
             None if matches!(char, '"' | '`') => quote = Some(char),
-            None if text[place..].starts_with("}}") => return Some(place),
+            None if text[position..].starts_with("}}") => return Some(position),
             None => {}
         }
     }
@@ -151,12 +151,12 @@ fn shown(action: &str, depth: usize) -> Result<Node, String> {
         Some((mut names, rest)) if names.len() == 1 => {
             Node::Set(names.remove(0), pipeline(rest, depth)?)
         }
-        Some(_) => return Err(wrong("too many declarations in command")),
+        Some(_) => return Err(parse_error("too many declarations in command")),
         None => Node::Show(pipeline(action, depth)?),
     })
 }
 
-/// `$a := …`, `$i, $a := …`, `$a = …`: the names without `$`, and what follows.
+/// Splits `$a := …`, `$i, $a := …` or `$a = …` into the names (without `$`) and the right side.
 fn assigned(text: &str) -> Option<(Vec<String>, &str)> {
     let (names, rest) = text.split_once('=')?;
     let names = names.strip_suffix(':').unwrap_or(names).split(',');
@@ -176,14 +176,14 @@ fn pipeline(text: &str, depth: usize) -> Result<Pipeline, String> {
     let pipeline = commands(&mut rest, depth)?;
     match rest {
         "" => Ok(pipeline),
-        _ => Err(wrong("unexpected \")\"")),
+        _ => Err(parse_error("unexpected \")\"")),
     }
 }
 
-/// Up to the end, or to a parenthesis that closes.
+/// Parses a pipeline up to the end of the input or a closing parenthesis.
 fn commands(rest: &mut &str, depth: usize) -> Result<Pipeline, String> {
     if depth > DEPTH_MAX {
-        return Err(wrong("nested too deeply"));
+        return Err(parse_error("nested too deeply"));
     }
     let mut commands = vec![Vec::new()];
     loop {
@@ -203,7 +203,7 @@ fn commands(rest: &mut &str, depth: usize) -> Result<Pipeline, String> {
         }
     }
     if commands.iter().any(Vec::is_empty) {
-        return Err(wrong("missing value for command"));
+        return Err(parse_error("missing value for command"));
     }
     Ok(commands)
 }
@@ -214,7 +214,7 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
         let inner = commands(rest, depth + 1)?;
         *rest = rest
             .strip_prefix(')')
-            .ok_or_else(|| wrong("unclosed left paren"))?;
+            .ok_or_else(|| parse_error("unclosed left paren"))?;
         return Ok(Part::Group(inner, fields(word(rest))?));
     }
     if rest.starts_with('"') {
@@ -224,19 +224,19 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
             escaped = char == '\\' && !escaped;
             closes
         });
-        let (end, _) = end.ok_or_else(|| wrong("unterminated quoted string"))?;
+        let (end, _) = end.ok_or_else(|| parse_error("unterminated quoted string"))?;
         let (quoted, after) = rest.split_at(end + 1);
-        // `template` has replaced these escapes everywhere, and JSON does not allow the characters.
+        // `template` has already unescaped these characters, and JSON strings do not allow them.
         let quoted = quoted.replace('\t', "\\t").replace('\n', "\\n");
         let text: String =
-            serde_json::from_str(&quoted).map_err(|_| wrong("invalid quoted string"))?;
+            serde_json::from_str(&quoted).map_err(|_| parse_error("invalid quoted string"))?;
         *rest = after;
         return Ok(Part::Is(text.into()));
     }
     if let Some(raw) = rest.strip_prefix('`') {
         let (text, after) = raw
             .split_once('`')
-            .ok_or_else(|| wrong("unterminated raw quoted string"))?;
+            .ok_or_else(|| parse_error("unterminated raw quoted string"))?;
         *rest = after;
         return Ok(Part::Is(text.into()));
     }
@@ -249,7 +249,7 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
         return Ok(Part::Field(fields(word)?));
     }
     Ok(match word {
-        "" => return Err(wrong(&format!("unexpected {:?}", rest.chars().next()))),
+        "" => return Err(parse_error(&format!("unexpected {:?}", rest.chars().next()))),
         "true" => Part::Is(true.into()),
         "false" => Part::Is(false.into()),
         "nil" => Part::Is(Value::Null),
@@ -260,7 +260,7 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
     })
 }
 
-/// Up to white space or what else ends a word.
+/// Consumes input up to the next whitespace or delimiter.
 fn word<'a>(rest: &mut &'a str) -> &'a str {
     let end = rest.find(|char: char| char.is_whitespace() || "|()\"`".contains(char));
     let (word, after) = rest.split_at(end.unwrap_or(rest.len()));
@@ -268,17 +268,17 @@ fn word<'a>(rest: &mut &'a str) -> &'a str {
     word
 }
 
-/// ".A.B"; "." and "" are the thing itself.
+/// Parses a field path such as ".A.B". "." and "" are the empty path.
 fn fields(path: &str) -> Result<Vec<String>, String> {
     if matches!(path, "" | ".") {
         return Ok(Vec::new());
     }
     let Some(path) = path.strip_prefix('.') else {
-        return Err(wrong(&format!("unexpected {path:?}")));
+        return Err(parse_error(&format!("unexpected {path:?}")));
     };
     let fields = path.split('.');
     if fields.clone().any(str::is_empty) {
-        return Err(wrong(&format!("unexpected <.> in .{path}")));
+        return Err(parse_error(&format!("unexpected <.> in .{path}")));
     }
     Ok(fields.map(str::to_owned).collect())
 }

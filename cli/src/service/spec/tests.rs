@@ -19,7 +19,7 @@ struct UpdateLine {
 }
 
 fn created(line: &str) -> Result<ServiceSpec, String> {
-    let words = flags::words(&format!("create {line}")).unwrap();
+    let words = flag_values::words(&format!("create {line}")).unwrap();
     create(
         &CreateLine::try_parse_from(words)
             .map_err(|error| error.to_string())?
@@ -28,7 +28,7 @@ fn created(line: &str) -> Result<ServiceSpec, String> {
 }
 
 fn updated(old: &ServiceSpec, line: &str) -> Result<ServiceSpec, String> {
-    let words = flags::words(&format!("update {line} web")).unwrap();
+    let words = flag_values::words(&format!("update {line} web")).unwrap();
     update(
         old,
         &UpdateLine::try_parse_from(words)
@@ -62,7 +62,7 @@ fn every_flag_finds_its_field() {
     assert_eq!(spec.annotations.as_ref().unwrap().labels["a"], "b");
     assert_eq!(replicas(&spec), Some(3));
     assert_eq!(container.image, "nginx:1");
-    // After the image everything is the container's.
+    // Everything after the image is passed to the container.
     assert_eq!(container.args, ["-g", "--replicas", "9"]);
     assert_eq!(container.command, ["sh", "-c"]);
     assert_eq!(container.env, ["A=3", "B=2"]);
@@ -106,7 +106,7 @@ fn every_flag_finds_its_field() {
 }
 
 #[test]
-fn hosts_are_written_as_people_write_them() {
+fn hosts_are_accepted_in_all_forms() {
     for (given, host) in [
         ("db:10.0.0.1", "db:10.0.0.1"),
         ("db=10.0.0.1", "db:10.0.0.1"),
@@ -120,7 +120,7 @@ fn hosts_are_written_as_people_write_them() {
 }
 
 #[test]
-fn an_update_goes_task_by_task_unless_it_is_told_otherwise() {
+fn update_parallelism_defaults_to_one() {
     let spec = created("--update-delay 2s --update-order start-first nginx").unwrap();
     let config = spec.update.unwrap();
     assert_eq!(config.parallelism, 1);
@@ -132,7 +132,7 @@ fn an_update_goes_task_by_task_unless_it_is_told_otherwise() {
     assert_eq!((config.parallelism, config.max_failure_ratio), (0, 0.5));
     assert_eq!(config.failure_action(), FailureAction::Continue);
     assert_eq!(config.monitor.unwrap().seconds, 60);
-    // What is not named stays.
+    // Settings without a flag are unchanged.
     assert_eq!(config.order(), UpdateOrder::StartFirst);
     let config = updated(&spec, "--update-monitor 0s")
         .unwrap()
@@ -142,7 +142,7 @@ fn an_update_goes_task_by_task_unless_it_is_told_otherwise() {
 }
 
 #[test]
-fn what_is_not_given_stays_absent() {
+fn omitted_flags_stay_unset() {
     let spec = created("nginx").unwrap();
     assert!(spec.endpoint.is_none() && spec.update.is_none());
     assert!(task(&spec).placement.is_none());
@@ -185,7 +185,7 @@ fn bad_flags_are_named() {
 }
 
 #[test]
-fn an_update_changes_what_it_names_and_nothing_else() {
+fn an_update_changes_only_the_given_settings() {
     let old = created(
             "--name web -e A=1 -e B=2 --label k=v --container-label c=d --constraint node.role==worker --network n1 \
              --publish mode=host,published=8080,target=80 --mount type=tmpfs,target=/t --cap-add sys_time --placement-pref spread=node.labels.a nginx arg",
@@ -218,7 +218,7 @@ fn an_update_changes_what_it_names_and_nothing_else() {
     assert_eq!(placement.constraints, ["node.labels.z==1"]);
     assert_eq!(
         placement.preferences,
-        [flags::preference("spread=node.labels.b").unwrap()]
+        [flag_values::preference("spread=node.labels.b").unwrap()]
     );
     assert_eq!(task(&new).networks.len(), 1);
     assert_eq!(task(&new).networks[0].target, "n2");

@@ -1,4 +1,4 @@
-//! What to do about a task that is not on this node: `exec` and `logs` reach those of their own only.
+//! Builds the "run this on node …" hint for `exec` and `logs`, which reach only local tasks.
 
 use std::collections::BTreeSet;
 
@@ -8,39 +8,39 @@ use tonic::{Code, Status};
 use crate::daemon::Daemon;
 use crate::failure::Failure;
 
-/// Tasks that are looked at: enough to tell one from several.
-const LOOKED_AT: u32 = 100;
+/// Maximum number of tasks fetched to build the hint.
+const TASKS_MAX: u32 = 100;
 
-/// The daemon's refusal, with where the task is if a manager knows it.
-pub async fn explain(status: Status, reference: &str, daemon: &Daemon) -> Failure {
+/// Appends a hint about the task's node to an error from the daemon.
+pub async fn add_to_error(status: Status, reference: &str, daemon: &Daemon) -> Failure {
     if status.code() == Code::FailedPrecondition {
-        // This node may have had the task before another one.
-        let Some(hint) = running(reference, daemon).await else {
+        // The task may have run here before it was replaced on another node.
+        let Some(hint) = if_remote(reference, daemon).await else {
             return status.into();
         };
-        let said = status.message();
-        return Status::new(status.code(), format!("{said} ({hint})")).into();
+        let message = status.message();
+        return Status::new(status.code(), format!("{message} ({hint})")).into();
     }
     if status.code() != Code::NotFound {
         return status.into();
     }
     let hint = match find(reference, daemon).await {
-        // Nobody here who knows.
+        // This node cannot query the cluster state.
         Err(_) => "`swarm service ps SERVICE` on a manager shows where its tasks are".to_owned(),
         Ok(tasks) if tasks.is_empty() => {
             "`swarm service ps SERVICE` shows the tasks of a service".to_owned()
         }
         Ok(tasks) => {
             let there = nodes_of(tasks, daemon).await;
-            there.unwrap_or_else(|| "it has no node yet".to_owned())
+            there.unwrap_or_else(|| "the task is not assigned to a node yet".to_owned())
         }
     };
-    let said = status.message();
-    Status::new(status.code(), format!("{said} ({hint})")).into()
+    let message = status.message();
+    Status::new(status.code(), format!("{message} ({hint})")).into()
 }
 
-/// Where the task runs now, if that is another node and a manager knows it.
-pub async fn running(reference: &str, daemon: &Daemon) -> Option<String> {
+/// Returns the hint if the task runs on another node and the cluster state is available.
+pub async fn if_remote(reference: &str, daemon: &Daemon) -> Option<String> {
     let own = daemon.info().await.ok()?.node_id;
     let mut tasks = find(reference, daemon).await.ok()?;
     tasks.retain(|task| task.state() == TaskState::Running);
@@ -59,7 +59,7 @@ async fn nodes_of(tasks: Vec<Task>, daemon: &Daemon) -> Option<String> {
     (!names.is_empty()).then(|| format!("run this on node {}", names.join(" or ")))
 }
 
-/// The tasks of the cluster that somebody may mean by this: by name, or else by ID.
+/// Finds the tasks that `reference` may refer to, by name or else by ID.
 async fn find(reference: &str, daemon: &Daemon) -> Result<Vec<Task>, Status> {
     let reference = reference.to_owned();
     let by_name = Filters {
@@ -73,7 +73,7 @@ async fn find(reference: &str, daemon: &Daemon) -> Result<Vec<Task>, Status> {
     for filters in [by_name, by_id] {
         let request = ListTasksRequest {
             filters: Some(filters),
-            page_size: LOOKED_AT,
+            page_size: TASKS_MAX,
             ..ListTasksRequest::default()
         };
         let mut tasks = daemon
@@ -82,8 +82,8 @@ async fn find(reference: &str, daemon: &Daemon) -> Result<Vec<Task>, Status> {
             .await?
             .into_inner()
             .tasks;
-        // "web.1" is no prefix of "web.10" to people.
-        tasks.retain(|task| means(&reference, &swarm_proto::names::task_name(task), &task.id));
+        // The name filter matches prefixes, but "web.1" must not match "web.10".
+        tasks.retain(|task| refers_to(&reference, &swarm_proto::names::task_name(task), &task.id));
         if !tasks.is_empty() {
             return Ok(tasks);
         }
@@ -91,7 +91,7 @@ async fn find(reference: &str, daemon: &Daemon) -> Result<Vec<Task>, Status> {
     Ok(Vec::new())
 }
 
-fn means(reference: &str, name: &str, id: &str) -> bool {
+fn refers_to(reference: &str, name: &str, id: &str) -> bool {
     let whole = |rest: &str| rest.is_empty() || rest.starts_with('.');
     id.starts_with(reference) || name.strip_prefix(reference).is_some_and(whole)
 }
@@ -106,16 +106,16 @@ async fn hostname(node: &str, daemon: &Daemon) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::means;
+    use super::refers_to;
 
     #[test]
-    fn a_name_is_meant_up_to_a_dot_and_an_id_by_any_beginning() {
-        let means = |reference| means(reference, "web.10.x7abc", "x7abc");
+    fn names_match_up_to_a_dot_and_ids_by_prefix() {
+        let refers_to = |reference| refers_to(reference, "web.10.x7abc", "x7abc");
         for reference in ["web", "web.10", "web.10.x7abc", "x7", "x7abc"] {
-            assert!(means(reference), "{reference}");
+            assert!(refers_to(reference), "{reference}");
         }
         for reference in ["we", "web.1", "7abc"] {
-            assert!(!means(reference), "{reference}");
+            assert!(!refers_to(reference), "{reference}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of `progress.rs`.
+//! Tests of the progress tracker.
 
 use swarm_proto::v1::{
     GlobalMode, Meta, ServiceMode, ServiceSpec, TaskStatus, Version, service_mode,
@@ -77,7 +77,7 @@ fn texts(view: &View) -> Vec<&str> {
 }
 
 #[test]
-fn bars_are_drawn_as_people_know_them() {
+fn bars_are_drawn_as_in_docker() {
     let progress = progress(
         service(5, Some(2)),
         vec![
@@ -107,7 +107,7 @@ fn a_service_has_converged_when_all_run_and_nothing_else_does() {
         ],
     );
     assert!(two.view().converged);
-    // A third one that is still there after a scale-down.
+    // A third task that still runs after a scale-down.
     two.take(event(
         WatchAction::Create,
         object::Object::Task(task("c", 3, 5, TaskState::Running)),
@@ -136,7 +136,7 @@ fn tasks_of_the_old_spec_do_not_count() {
 }
 
 #[test]
-fn an_update_that_goes_on_has_not_converged() {
+fn an_update_in_progress_has_not_converged() {
     let mut updating = service(5, Some(1));
     updating.update_status = Some(UpdateStatus {
         state: UpdateState::Updating.into(),
@@ -173,7 +173,7 @@ fn a_global_service_may_have_no_task() {
     let mut global = progress(service(5, None), vec![]);
     assert_eq!(
         texts(&global.view()),
-        ["overall progress: no node takes a task of it now"]
+        ["overall progress: no node is currently eligible for this service"]
     );
     let mut one = task("a", 0, 5, TaskState::Running);
     one.node_id = "node1234567890abcdef".to_owned();

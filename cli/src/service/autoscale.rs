@@ -1,4 +1,4 @@
-//! Flags about how a service answers its load, and the silence of a node.
+//! The service flags for autoscaling, and for the policy when a node is unreachable.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use swarm_proto::v1::{Autoscale, ServiceSpec, SilenceAction, SilencePolicy, Usag
 
 use crate::output::human::{parse_cpus, parse_duration, parse_size, show_duration, show_size};
 
-/// "3" or "2..10"
+/// The value of `--replicas`: a fixed count ("3") or an autoscaling range ("2..10").
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Replicas {
     Fixed(u64),
@@ -20,7 +20,7 @@ impl FromStr for Replicas {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let number = |text: &str| {
             text.parse()
-                .or(Err("it must be a whole number, or a range as 2..10"))
+                .or(Err("it must be a whole number, or a range such as 2..10"))
         };
         match text.split_once("..") {
             Some((min, max)) => Ok(Self::Range(number(min)?, number(max)?)),
@@ -39,25 +39,26 @@ impl Replicas {
 }
 
 #[derive(clap::Args, Clone, Debug, Default, PartialEq)]
-pub struct Load {
-    /// With a range of replicas: CPUs that one task is to use, as 0.5 (default 70 % of its limit, its reservation or one CPU)
+pub struct AutoscaleFlags {
+    /// Autoscaling target: CPUs per task (e.g. 0.5; default 70% of the task's limit, its
+    /// reservation, or one CPU)
     #[arg(long, value_parser = parse_cpus)]
     scale_cpu: Option<i64>,
-    /// With a range of replicas: memory that one task is to use
+    /// Autoscaling target: memory per task
     #[arg(long, value_parser = parse_size)]
     scale_memory: Option<i64>,
-    /// With a range of replicas: requests per second that one task is to get
+    /// Autoscaling target: requests per second per task
     #[arg(long)]
     scale_requests: Option<u64>,
-    /// How long fewer tasks must have been enough before any is removed (default 1m)
+    /// Time that the load must stay low before scaling down (default 1m)
     #[arg(long, value_parser = parse_duration)]
     scale_down_delay: Option<Duration>,
-    /// What becomes of a task whose node falls silent ("replace", "replace:5m", "keep", "stop:30s")
+    /// Action on a task when its node is unreachable ("replace", "replace:5m", "keep", "stop:30s")
     #[arg(long, value_parser = silence)]
     on_silence: Option<SilencePolicy>,
 }
 
-/// What one task of a range of replicas is to use, in words.
+/// Formats the autoscaling target per task.
 pub fn show_target(target: Usage) -> String {
     let mut parts = Vec::new();
     if target.nano_cpus > 0 {
@@ -77,7 +78,7 @@ pub fn show_target(target: Usage) -> String {
     format!("{} per task", parts.join(", "))
 }
 
-/// Reads "keep", "replace", "replace:5m" or "stop:30s".
+/// Parses `--on-silence`: "keep", "replace", "replace:5m" or "stop:30s".
 pub fn silence(text: &str) -> Result<SilencePolicy, String> {
     let (action, after) = match text.split_once([':', '=']) {
         None if text == "keep" => (SilenceAction::Keep, None),
@@ -92,7 +93,7 @@ pub fn silence(text: &str) -> Result<SilencePolicy, String> {
     })
 }
 
-/// As [`silence`] reads it.
+/// Formats a policy in the syntax that [`silence`] parses.
 pub fn show_silence(policy: SilencePolicy) -> String {
     let after = show_duration(policy.delay());
     match policy.action() {
@@ -102,8 +103,8 @@ pub fn show_silence(policy: SilencePolicy) -> String {
     }
 }
 
-/// Changes what is given. A fixed number of replicas is set before.
-pub fn set(spec: &mut ServiceSpec, flags: &Load, replicas: Option<Replicas>) -> Result<(), String> {
+/// Applies the flags to `spec`. The caller has already applied a fixed replica count.
+pub fn set(spec: &mut ServiceSpec, flags: &AutoscaleFlags, replicas: Option<Replicas>) -> Result<(), String> {
     if let Some(policy) = flags.on_silence {
         spec.task.get_or_insert_default().silence =
             Some(policy).filter(|policy| *policy != SilencePolicy::default());
@@ -115,16 +116,16 @@ pub fn set(spec: &mut ServiceSpec, flags: &Load, replicas: Option<Replicas>) -> 
             ..old.unwrap_or_default()
         },
         (_, Some(old)) => old,
-        _ if (Load {
+        _ if (AutoscaleFlags {
             on_silence: None,
             ..flags.clone()
-        }) == Load::default() =>
+        }) == AutoscaleFlags::default() =>
         {
             return Ok(());
         }
         _ => {
             return Err(
-                "the --scale flags need a range of replicas, as --replicas 2..10".to_owned(),
+                "the --scale flags require a range of replicas, such as --replicas 2..10".to_owned(),
             );
         }
     };

@@ -1,4 +1,4 @@
-//! `swarm secret …` and `swarm config …`: files for the containers of services.
+//! `swarm secret …` and `swarm config …`, which share their subcommands.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -12,11 +12,11 @@ use tonic::{Code, Status};
 
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
-use crate::filter::Given;
+use crate::filter::ParsedFilters;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, json};
 use crate::pretty::Pretty;
-use crate::service::flags::key_value;
+use crate::flag_values::key_value;
 use crate::{output, removal};
 
 const COLUMNS: Columns = &[
@@ -26,10 +26,11 @@ const COLUMNS: Columns = &[
     ("UpdatedAt", "UPDATED"),
 ];
 
-/// More than the managers take: what is larger is not read to its end.
+/// Maximum number of bytes read from a file. It exceeds the managers' limit, so they reject a
+/// truncated file.
 const SIZE_MAX: u64 = 1 << 20;
 
-/// What both nouns do.
+/// The subcommands of `secret` and `config`.
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Create(Create),
@@ -41,22 +42,22 @@ pub enum Command {
     Update(Update),
 }
 
-/// Create one from a file, or from standard input
+/// Create a secret or config from a file or STDIN
 #[derive(clap::Args, Debug)]
 pub struct Create {
-    /// Labels
+    /// Set labels ("key=value")
     #[arg(short, long)]
     label: Vec<String>,
-    /// Template driver ("golang": placeholders are filled in for each task)
+    /// Template driver ("golang" expands placeholders for each task)
     #[arg(long)]
     template_driver: Option<String>,
-    /// Its name
+    /// Name of the secret or config
     name: String,
-    /// The file; "-" or none is standard input
+    /// File with the content; "-" or omitted for STDIN
     file: Option<String>,
 }
 
-/// Display detailed information on one or more
+/// Display detailed information on one or more secrets or configs
 #[derive(clap::Args, Debug)]
 pub struct Inspect {
     /// Format output using a Go template
@@ -70,7 +71,7 @@ pub struct Inspect {
     files: Vec<String>,
 }
 
-/// List them
+/// List secrets or configs
 #[derive(clap::Args, Debug)]
 pub struct Ls {
     /// Filter output based on conditions provided
@@ -80,7 +81,7 @@ pub struct Ls {
     format: Format,
 }
 
-/// Remove one or more
+/// Remove one or more secrets or configs
 #[derive(clap::Args, Debug)]
 pub struct Rm {
     /// Names or IDs
@@ -88,7 +89,7 @@ pub struct Rm {
     files: Vec<String>,
 }
 
-/// Replace what it holds, and the tasks of the services that use it, by their update rules
+/// Update a secret or config, and start a rolling update of the services that use it
 #[derive(clap::Args, Debug)]
 pub struct Update {
     /// Add or update a label
@@ -97,17 +98,17 @@ pub struct Update {
     /// Remove a label by its key
     #[arg(long)]
     label_rm: Vec<String>,
-    /// Template driver of the new data; as before if it is not given, "" for none
+    /// Template driver for the new content ("" for none; default unchanged)
     #[arg(long)]
     template_driver: Option<String>,
     /// Name or ID
     name: String,
-    /// The file; "-" is standard input. Without one, only labels change
+    /// File with the new content, or "-" for STDIN; if omitted, only labels change
     file: Option<String>,
 }
 
-/// A secret or a config, as far as both are the same.
-struct Found {
+/// The fields that secrets and configs have in common.
+struct SecretOrConfig {
     id: String,
     meta: Option<Meta>,
     spec: FileSpec,
@@ -115,7 +116,7 @@ struct Found {
 
 macro_rules! found {
     ($($Kind:ident),*) => {$(
-        impl From<$Kind> for Found {
+        impl From<$Kind> for SecretOrConfig {
             fn from(found: $Kind) -> Self {
                 Self {
                     id: found.id,
@@ -129,8 +130,8 @@ macro_rules! found {
 
 found!(Secret, Config);
 
-/// Asks for one secret or config.
-macro_rules! of_both {
+/// Calls the secret or the config variant of an RPC, depending on the kind.
+macro_rules! call_for_kind {
     ($daemon:expr, $kind:expr, $secret:ident, $config:ident, $request:expr) => {{
         let mut control = $daemon.control();
         match $kind {
@@ -146,7 +147,7 @@ macro_rules! of_both {
     }};
 }
 
-/// Runs the verb for secrets or for configs.
+/// Runs the subcommand on secrets or on configs.
 pub async fn run(command: Command, kind: ObjectKind, daemon: &Daemon) -> Result {
     match command {
         Command::Create(flags) => create(flags, kind, daemon).await,
@@ -188,15 +189,15 @@ async fn create(flags: Create, kind: ObjectKind, daemon: &Daemon) -> Result {
         template_driver: flags.template_driver.unwrap_or_default(),
     };
     let request = CreateFileRequest { spec: Some(spec) };
-    let made: Found = of_both!(daemon, kind, create_secret, create_config, request)?;
+    let made: SecretOrConfig = call_for_kind!(daemon, kind, create_secret, create_config, request)?;
     output::line(&made.id)
 }
 
-async fn find(daemon: &Daemon, kind: ObjectKind, name: &str) -> std::result::Result<Found, Status> {
+async fn find(daemon: &Daemon, kind: ObjectKind, name: &str) -> std::result::Result<SecretOrConfig, Status> {
     let request = GetFileRequest {
         r#ref: name.to_owned(),
     };
-    of_both!(daemon, kind, get_secret, get_config, request)
+    call_for_kind!(daemon, kind, get_secret, get_config, request)
 }
 
 async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
@@ -232,15 +233,15 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
         labels_only: false,
     };
     let has_data = flags.file.is_some();
-    let found: Found = of_both!(daemon, kind, update_secret, update_config, request)?;
+    let found: SecretOrConfig = call_for_kind!(daemon, kind, update_secret, update_config, request)?;
     output::line(&flags.name)?;
     if has_data {
         let services = daemon.services(ListServicesRequest::default()).await?;
-        let users = services.iter().filter(|one| has(one, kind, &found.id));
+        let users = services.iter().filter(|one| uses(one, kind, &found.id));
         let users: Vec<_> = users.map(|one| one.name()).collect();
         if !users.is_empty() {
             output::warn(&format!(
-                "new containers for {}, by its update rules",
+                "started a rolling update of {}",
                 users.join(", ")
             ));
         }
@@ -248,8 +249,8 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
     Ok(())
 }
 
-/// Whether its tasks are replaced when the file has new data.
-fn has(service: &Service, kind: ObjectKind, id: &str) -> bool {
+/// Returns whether the service's tasks are replaced when this secret or config gets new content.
+fn uses(service: &Service, kind: ObjectKind, id: &str) -> bool {
     let spec = service.spec.as_ref().filter(|spec| !spec.is_job());
     let container = spec.and_then(|spec| spec.task.as_ref()?.container.as_ref());
     container.is_some_and(|container| {
@@ -274,23 +275,23 @@ async fn rm(flags: Rm, kind: ObjectKind, daemon: &Daemon) -> Result {
 }
 
 async fn ls(flags: Ls, kind: ObjectKind, daemon: &Daemon) -> Result {
-    let given = Given::parse(&flags.filter, &["id", "label", "name"])?;
+    let given = ParsedFilters::parse(&flags.filter, &["id", "label", "name"])?;
     let request = ListFilesRequest {
         filters: Some(given.common()),
         ..ListFilesRequest::default()
     };
-    let found: Vec<Found> = match kind {
+    let found: Vec<SecretOrConfig> = match kind {
         ObjectKind::Secret => {
             let all = daemon.secrets(request).await?.into_iter();
-            all.map(Found::from).collect()
+            all.map(SecretOrConfig::from).collect()
         }
         _ => {
             let all = daemon.configs(request).await?.into_iter();
-            all.map(Found::from).collect()
+            all.map(SecretOrConfig::from).collect()
         }
     };
     let now = human::now();
-    let rows = found.into_iter().map(|Found { id, meta, spec }| {
+    let rows = found.into_iter().map(|SecretOrConfig { id, meta, spec }| {
         let annotations = spec.annotations.unwrap_or_default();
         let meta = meta.unwrap_or_default();
         Row::new([
@@ -308,7 +309,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
     if flags.pretty && flags.format.is_some() {
         return Err("--format is incompatible with human friendly format".into());
     }
-    let (mut found, mut missing): (Vec<Found>, _) = (Vec::new(), Vec::new());
+    let (mut found, mut missing): (Vec<SecretOrConfig>, _) = (Vec::new(), Vec::new());
     for name in &flags.files {
         match find(daemon, kind, name).await {
             Ok(one) => found.push(one),
@@ -328,7 +329,7 @@ async fn inspect(flags: Inspect, kind: ObjectKind, daemon: &Daemon) -> Result {
     list::inspected(flags.format.as_deref(), &shown, &missing)
 }
 
-fn pretty(found: &Found) -> output::Text {
+fn pretty(found: &SecretOrConfig) -> output::Text {
     let annotations = found.spec.annotations.clone().unwrap_or_default();
     let meta = found.meta.unwrap_or_default();
     let mut out = Pretty::new();

@@ -1,9 +1,9 @@
-//! What the loader says of files that it refuses: the exact sentences.
+//! Tests of the exact error messages for invalid Compose files.
 
 use super::load::loaded;
 
 #[test]
-fn problems_are_said_in_one_sentence() {
+fn invalid_service_keys_give_exact_messages() {
     for (keys, problem) in [
         (
             "pid: service:db",
@@ -11,15 +11,15 @@ fn problems_are_said_in_one_sentence() {
         ),
         (
             "deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}",
-            "deploy.resources.reservations.devices.capabilities: must be [gpu], or have `driver: cdi` beside it (given: a list)",
+            "deploy.resources.reservations.devices.capabilities: must be [gpu], unless `driver: cdi` is set (given: a list)",
         ),
         (
             "configs: [{source: a, mode: 440}]",
-            "configs: \"a\" is not below `configs:` of the file: add it there",
+            "configs: \"a\" is not declared in the top-level `configs:`: add it there",
         ),
         (
             "volumes: [{type: tmpfs, target: /t, tmpfs: {mode: 700}}]",
-            "volumes.tmpfs.mode: must be octal with a zero before it, e.g. 0440 (given: \"700\")",
+            "volumes.tmpfs.mode: must be octal with a leading zero, e.g. 0440 (given: \"700\")",
         ),
         (
             "deploy: {replicas: x}",
@@ -27,16 +27,16 @@ fn problems_are_said_in_one_sentence() {
         ),
         (
             "imagge: x",
-            "imagge: there is no such key: did you mean `image`?",
+            "imagge: unknown key: did you mean `image`?",
         ),
-        ("xyzzy: x", "xyzzy: there is no such key"),
+        ("xyzzy: x", "xyzzy: unknown key"),
         (
             "network_mode: service:db",
-            "network_mode: must be host; for all else use `networks` (given: \"service:db\")",
+            "network_mode: must be host; otherwise use `networks` (given: \"service:db\")",
         ),
         (
             "volumes: [data:/d]",
-            "volumes: the volume \"data\" is not below `volumes:` of the file: add it there, or write ./data for a directory",
+            "volumes: the volume \"data\" is not declared in the top-level `volumes:`: add it there, or write ./data for a directory",
         ),
         (
             "volumes: [./a:b]",
@@ -44,11 +44,11 @@ fn problems_are_said_in_one_sentence() {
         ),
         (
             "networks: [front]",
-            "networks: the network \"front\" is not below `networks:` of the file: add it there",
+            "networks: the network \"front\" is not declared in the top-level `networks:`: add it there",
         ),
         (
             "secrets: [key]",
-            "secrets: \"key\" is not below `secrets:` of the file: add it there",
+            "secrets: \"key\" is not declared in the top-level `secrets:`: add it there",
         ),
         (
             "ports: ['x:80']",
@@ -72,12 +72,12 @@ fn problems_are_said_in_one_sentence() {
         ),
         (
             "environment: {A: [1]}",
-            "environment.A: must be a text (given: a list)",
+            "environment.A: must be a string (given: a list)",
         ),
         ("depends_on: [db]", "depends_on: there is no service \"db\""),
         (
             "depends_on: [web]",
-            "depends_on: services wait for each other: web → web",
+            "depends_on: dependency cycle: web → web",
         ),
         (
             "logging: {driver: fluentd}",
@@ -97,24 +97,24 @@ fn problems_are_said_in_one_sentence() {
         ),
         (
             "deploy: {mode: global, replicas: 2}",
-            "deploy.replicas: a global service has one task on each node: leave this out",
+            "deploy.replicas: a global service has one task on each node: remove this key",
         ),
         (
             "scale: 2, deploy: {replicas: 3}",
-            "scale: says something else than services.web.deploy.replicas: leave one out",
+            "scale: conflicts with services.web.deploy.replicas: remove one of them",
         ),
         (
             "command: ''",
-            "command: cannot be empty: write the whole program in `entrypoint`, e.g. [sh, -c, ./run]",
+            "command: cannot be empty: put the whole command in `entrypoint`, e.g. [sh, -c, ./run]",
         ),
         (
             "image: ''",
-            "image: must be the name of an image, e.g. nginx:1 (given: \"\")",
+            "image: must be an image reference, e.g. nginx:1 (given: \"\")",
         ),
         ("tty: 5", "tty: must be true or false (given: \"5\")"),
         (
             "env_file: none.env",
-            "env_file: the file none.env is not there",
+            "env_file: the file none.env does not exist",
         ),
         ("build: .", ""),
     ] {
@@ -143,11 +143,11 @@ fn files_that_cannot_be_read_are_named() {
         ("", "compose.yaml: this file is empty"),
         (
             "- a",
-            "compose.yaml:1: a Compose file begins with keys, e.g. services:",
+            "compose.yaml:1: a Compose file must be a map of keys, e.g. services:",
         ),
         (
             "a: b\na: c",
-            "compose.yaml:2: `a` is there twice, also in line 1: leave one out",
+            "compose.yaml:2: duplicate key `a`, first defined on line 1: remove one of them",
         ),
         (
             "a:\n\tb: c",
@@ -155,7 +155,7 @@ fn files_that_cannot_be_read_are_named() {
         ),
         (
             "a: !foo b",
-            "compose.yaml:1: the tag !foo is not known: there are !reset and !override",
+            "compose.yaml:1: unknown tag !foo: only !reset and !override are supported",
         ),
         (
             "<<: b",
@@ -163,7 +163,7 @@ fn files_that_cannot_be_read_are_named() {
         ),
         (
             "services: {web: {build: .}}",
-            "compose.yaml:1: services.web.build: is not done here: build the image, push it, and name it with `image`",
+            "compose.yaml:1: services.web.build: is not supported: build and push the image, then set `image`",
         ),
         (
             "services: {web: {}}",
@@ -173,18 +173,18 @@ fn files_that_cannot_be_read_are_named() {
             "services: {web: {image: 'a:${VERSION:?say which}'}}",
             "compose.yaml:1: services.web.image: the variable VERSION must be set: say which",
         ),
-        ("include: [none.yaml]", "none.yaml: this file is not there"),
+        ("include: [none.yaml]", "none.yaml: this file does not exist"),
         (
             "include: [compose.yaml]",
-            "compose.yaml:1: include: the file includes itself in the end (given: \"compose.yaml\")",
+            "compose.yaml:1: include: the file includes itself, directly or indirectly (given: \"compose.yaml\")",
         ),
         (
             "include: ['https://a/b']",
-            "compose.yaml:1: include: must be a file on this machine: fetch it first (given: \"https://a/b\")",
+            "compose.yaml:1: include: must be a local file: download it first (given: \"https://a/b\")",
         ),
         (
             "services: {a: {extends: b}, b: {extends: a}}",
-            "compose.yaml:1: services.a.extends: the service extends itself in the end",
+            "compose.yaml:1: services.a.extends: the service extends itself, directly or indirectly",
         ),
         (
             "services: {a: {extends: b}}",
@@ -192,23 +192,23 @@ fn files_that_cannot_be_read_are_named() {
         ),
         (
             "secrets: {a: {file: none}}",
-            "compose.yaml:1: secrets.a.file: the file none is not there",
+            "compose.yaml:1: secrets.a.file: the file none does not exist",
         ),
         (
             "secrets: {a: {environment: NONE}}",
-            "compose.yaml:1: secrets.a.environment: must be a variable that is set (given: \"NONE\")",
+            "compose.yaml:1: secrets.a.environment: must name a variable that is set (given: \"NONE\")",
         ),
         (
             "secrets: {a: }",
-            "compose.yaml:1: secrets.a: must say where it comes from, e.g. file: ./password.txt, or external: true",
+            "compose.yaml:1: secrets.a: must have a source, e.g. file: ./password.txt, or external: true",
         ),
         (
             "networks: {a: {driver: weave}}",
-            "compose.yaml:1: networks.a.driver: must be overlay, which reaches all nodes, or macvlan (given: \"weave\")",
+            "compose.yaml:1: networks.a.driver: must be overlay or macvlan (given: \"weave\")",
         ),
         (
             "volumes: {a: {driver: rexray}}",
-            "compose.yaml:1: volumes.a.driver: must be local, which also mounts NFS by `driver_opts` (given: \"rexray\")",
+            "compose.yaml:1: volumes.a.driver: must be local, which can also mount NFS through `driver_opts` (given: \"rexray\")",
         ),
     ] {
         let problems = loaded(text, &[], &[]).unwrap_err();
@@ -221,12 +221,12 @@ fn files_that_cannot_be_read_are_named() {
 }
 
 #[test]
-fn all_problems_are_told_together_up_to_a_number() {
+fn problems_are_reported_together_up_to_a_limit() {
     let text = "services:\n  web:\n    image: [a]\n    tty: 5\nvolumes: 7\n";
     assert_eq!(
         loaded(text, &[], &[]).unwrap_err(),
         [
-            "compose.yaml:3: services.web.image: must be a text (given: a list)",
+            "compose.yaml:3: services.web.image: must be a string (given: a list)",
             "compose.yaml:4: services.web.tty: must be true or false (given: \"5\")",
             "compose.yaml:5: volumes: must be a map, e.g. name: value (given: \"7\")",
         ]
@@ -240,7 +240,7 @@ fn all_problems_are_told_together_up_to_a_number() {
 }
 
 #[test]
-fn files_that_would_never_end_are_refused() {
+fn oversized_and_recursive_files_are_rejected() {
     let mut laughs = "a0: &a0 [x, x, x, x, x, x, x, x, x]\n".to_owned();
     for level in 1..12 {
         let alias = format!("*a{}", level - 1);
@@ -259,10 +259,10 @@ fn files_that_would_never_end_are_refused() {
         (format!("a0: &a0 x\n{chain}"), "more than 50 levels deep"),
         (
             format!("services:\n{services}  s99: {{image: a}}"),
-            "extends itself in the end",
+            "extends itself, directly or indirectly",
         ),
-        (long, "has more than 8 MB"),
-        ("a: &a [*a]".to_owned(), "inside of what it names"),
+        (long, "is larger than 8 MB"),
+        ("a: &a [*a]".to_owned(), "inside its own anchor"),
         (format!("a: {}x", "${A:-".repeat(1000)), "levels deep"),
     ] {
         let problems = loaded(&text, &[], &[]).unwrap_err();

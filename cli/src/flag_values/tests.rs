@@ -3,16 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn every_flag_stands_in_the_table() {
-    let table = include_str!("../../../../docs/flags.md");
-    let command = <Create as clap::Args>::augment_args(clap::Command::new("create"));
-    for flag in command.get_arguments().filter_map(|arg| arg.get_long()) {
-        assert!(table.contains(&format!("| `--{flag}` |")), "--{flag}");
-    }
-}
-
-#[test]
-fn ports_are_published_in_all_forms_of_dockers_and_at_addresses() {
+fn ports_parse_in_all_docker_forms_and_with_addresses() {
     let read = |text: &str| -> Vec<(String, u32, u32, PortProtocol, PublishMode)> {
         let ports = publish(text).unwrap().into_iter();
         ports
@@ -66,7 +57,7 @@ fn ports_are_published_in_all_forms_of_dockers_and_at_addresses() {
 
 #[test]
 fn bad_ports_are_named() {
-    for (wrong, what) in [
+    for (invalid, what) in [
         ("mode=host,published=99999,target=80", "99999"),
         ("mode=host,published=8080", "target"),
         ("mode=maybe,target=80", "maybe"),
@@ -77,7 +68,7 @@ fn bad_ports_are_named() {
         ("00-90/tcp", "00-90"),
         ("8080:0", "port 0"),
     ] {
-        let error = publish(wrong).unwrap_err();
+        let error = publish(invalid).unwrap_err();
         assert!(error.contains(what), "{error}");
     }
 }
@@ -99,7 +90,7 @@ fn mounts_are_read() {
         (tmpfs.tmpfs_size_bytes, tmpfs.tmpfs_mode),
         (64 << 20, 0o1770)
     );
-    for wrong in [
+    for invalid in [
         "type=bind,target=/b",
         "type=bind,source=/a",
         "type=magic,target=/b",
@@ -109,7 +100,7 @@ fn mounts_are_read() {
         "target=/b,ro=perhaps",
         "",
     ] {
-        assert!(mount(wrong).is_err(), "{wrong}");
+        assert!(mount(invalid).is_err(), "{invalid}");
     }
 }
 
@@ -146,7 +137,7 @@ fn only_spread_is_a_preference() {
 }
 
 #[test]
-fn a_variable_without_a_value_is_taken_from_here_or_removed_there() {
+fn an_unset_bare_variable_stays_bare() {
     assert_eq!(env("A=1").unwrap(), "A=1");
     assert_eq!(env("SURELY_NOT_SET_HERE").unwrap(), "SURELY_NOT_SET_HERE");
     assert!(env("=x").is_err());

@@ -1,0 +1,42 @@
+//! `swarm update`
+
+use serde_json::json;
+
+use super::flags::Limits;
+use super::{body, each};
+use crate::engine::{ApiRequest, Engine};
+use crate::failure::Result;
+
+/// Update configuration of one or more containers on this node
+#[derive(clap::Args, Clone, Debug)]
+pub struct Update {
+    #[command(flatten)]
+    limits: Limits,
+    /// Restart policy to apply when a container exits
+    #[arg(long)]
+    restart: Option<String>,
+    /// Container names or IDs
+    #[arg(required = true, value_name = "CONTAINER")]
+    containers: Vec<String>,
+}
+
+impl Update {
+    /// Updates the settings named by the flags in each container.
+    pub async fn run(self, engine: &Engine) -> Result {
+        let mut change = body::limits(&self.limits);
+        if let Some(restart) = &self.restart {
+            body::add(
+                &mut change,
+                json!({"RestartPolicy": body::restart(restart)?}),
+            );
+        }
+        if change.as_object().is_some_and(serde_json::Map::is_empty) {
+            return Err("you must provide one or more flags when using this command".into());
+        }
+        each(&self.containers, async |container| {
+            let call = ApiRequest::post(&["containers", container, "update"]);
+            engine.call_json(call, &change).await
+        })
+        .await
+    }
+}

@@ -1,0 +1,385 @@
+//! Tracks a service and its tasks from watch events, and computes the progress lines and whether
+//! the service has converged. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use swarm_proto::v1::service_mode::Mode;
+use swarm_proto::v1::{
+    Object, RestartCondition, RunState, Service, ServiceSpec, Task, TaskState, UpdateState,
+    UpdateStatus, WatchAction, WatchEvent, object,
+};
+use swarm_proto::{defaults, task_state};
+
+use crate::output;
+use crate::service::{common, host, version};
+use crate::tasks::{task_error, up_to_date};
+
+/// Maximum number of slots for which individual progress bars are shown.
+const BARS_MAX: u64 = 20;
+/// Width of a progress bar, in characters.
+const BAR: usize = 50;
+
+/// The task states that a progress bar steps through, in order.
+const STEPS: [TaskState; 9] = [
+    TaskState::New,
+    // Stands in for Docker's "allocated" state, so that bar lengths match Docker's.
+    TaskState::New,
+    TaskState::Pending,
+    TaskState::Assigned,
+    TaskState::Accepted,
+    TaskState::Preparing,
+    TaskState::Ready,
+    TaskState::Starting,
+    TaskState::Running,
+];
+
+/// The observed state of one service and its tasks.
+#[derive(Debug)]
+pub(super) struct Progress {
+    /// Service versions older than this are ignored.
+    version: u64,
+    id: String,
+    service: Option<Service>,
+    tasks: BTreeMap<String, Task>,
+    removed: bool,
+    /// The revision of the spec being waited for.
+    revision: u64,
+    /// The reason that the update was rolled back.
+    failure: String,
+}
+
+/// The lines to display, and whether the service has converged.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct View {
+    /// Pairs of line key and text, in display order.
+    pub(super) lines: Vec<(String, String)>,
+    pub(super) converged: bool,
+}
+
+impl Progress {
+    pub(super) fn new(service: &Service) -> Self {
+        Self {
+            version: version(service),
+            id: service.id.clone(),
+            service: None,
+            tasks: BTreeMap::new(),
+            removed: false,
+            revision: service.revision,
+            failure: String::new(),
+        }
+    }
+
+    pub(super) fn take(&mut self, event: WatchEvent) {
+        let gone = event.action() == WatchAction::Remove;
+        match event.object.and_then(|Object { object }| object) {
+            Some(object::Object::Service(service)) if service.id == self.id => {
+                self.removed |= gone;
+                if version(&service) >= self.version {
+                    self.service = Some(service);
+                }
+            }
+            Some(object::Object::Task(task)) if task.service_id == self.id => {
+                if gone {
+                    self.tasks.remove(&task.id);
+                } else {
+                    self.tasks.insert(task.id.clone(), task);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns how long the service must stay converged.
+    pub(super) fn monitor(&self) -> Duration {
+        if self.is_job() {
+            return Duration::ZERO;
+        }
+        let update = self
+            .service
+            .as_ref()
+            .and_then(|service| service.spec.as_ref()?.update);
+        let monitor = update.and_then(|update| update.monitor);
+        monitor.map_or(defaults::UPDATE_MONITOR, |monitor| {
+            Duration::try_from(monitor).unwrap_or_default()
+        })
+    }
+
+    /// Returns whether the service is a scheduled job that has not run yet.
+    pub(super) fn awaits_first_run(&self) -> bool {
+        let service = self.service.as_ref();
+        self.is_job() && service.is_some_and(|service| service.present_run().is_none())
+    }
+
+    pub(super) fn is_job(&self) -> bool {
+        let spec = self
+            .service
+            .as_ref()
+            .and_then(|service| service.spec.as_ref());
+        spec.is_some_and(ServiceSpec::is_job)
+    }
+
+    /// Fails if waiting is pointless: the service was removed, its job failed or its update paused.
+    pub(super) fn end(&self) -> Result<(), String> {
+        if self.removed {
+            return Err(format!("service {} was removed", self.id));
+        }
+        let run = self.service.as_ref().and_then(Service::present_run);
+        if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
+            let mut tasks = self.tasks.values().filter(|task| task.run == run.number);
+            let why = tasks.find_map(|task| Some(task_error(task)).filter(|why| !why.is_empty()));
+            return Err(format!("job failed: {}", why.unwrap_or_default()));
+        }
+        let update = self
+            .service
+            .as_ref()
+            .and_then(|service| service.update_status.as_ref());
+        match update.filter(|update| self.is_current(update)) {
+            Some(update) if update.state() == UpdateState::Paused => Err(format!(
+                "service update paused: {}",
+                self.with_cause(update)
+            )),
+            Some(update) if update.state() == UpdateState::RollbackPaused => Err(format!(
+                "service rollback paused: {}",
+                self.with_cause(update)
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the update's status message, plus the error of the task that it names.
+    fn with_cause(&self, update: &UpdateStatus) -> String {
+        let mut tasks = self.tasks.values();
+        let cause = tasks
+            .find(|task| update.message.contains(&task.id))
+            .map(task_error);
+        match cause.filter(|cause| !cause.is_empty()) {
+            Some(cause) => format!("{}: {cause}", update.message),
+            None => update.message.clone(),
+        }
+    }
+
+    /// Returns the cause, as far as it was observed, if the update failed and was rolled back.
+    pub(super) fn rollback_reason(&mut self) -> Option<&str> {
+        let service = self.service.as_ref()?;
+        if !service.rolled_back || service.revision <= self.revision {
+            return None;
+        }
+        let update = service.update_status.as_ref()?;
+        if update.state() == UpdateState::RollbackStarted || self.failure.is_empty() {
+            self.failure = self.with_cause(update);
+        }
+        Some(&self.failure)
+    }
+
+    fn is_current(&self, update: &UpdateStatus) -> bool {
+        let spec_version = self
+            .service
+            .as_ref()
+            .and_then(|service| service.spec_version);
+        update.spec_version.is_none() || update.spec_version == spec_version
+    }
+
+    pub(super) fn view(&self) -> View {
+        let Some(service) = &self.service else {
+            return View::default();
+        };
+        if self.is_job() {
+            return self.view_of_job(service);
+        }
+        let wanted = service.spec.as_ref().map_or(Some(1), common::replicas);
+        // The newest live task of each slot (or of each node, for a global service).
+        let mut slots: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
+        let live: Vec<_> = self.tasks.values().filter(|task| is_live(task)).collect();
+        for &task in &live {
+            let slot_key = slot_key(task);
+            let newer = slots
+                .get(&slot_key)
+                .is_none_or(|old| created(task) > created(old));
+            if newer {
+                slots.insert(slot_key, task);
+            }
+        }
+        let total = wanted.unwrap_or(slots.len() as u64);
+        if wanted.is_none() && total == 0 {
+            // Do not wait: an eligible node may only join much later.
+            let text = "overall progress: no node is currently eligible for this service".to_owned();
+            return View {
+                lines: vec![("overall".to_owned(), text)],
+                converged: true,
+            };
+        }
+        let finished = (1..=wanted.unwrap_or(0))
+            .filter(|slot| !slots.contains_key(&(*slot, "")) && self.has_finished(service, *slot))
+            .count() as u64;
+        let running = slots
+            .values()
+            .filter(|task| state(task) == TaskState::Running && up_to_date(task, service))
+            .count() as u64
+            + finished;
+        let mut lines = vec![(
+            "overall".to_owned(),
+            format!("overall progress: {running} out of {total} tasks"),
+        )];
+        if total <= BARS_MAX {
+            match wanted {
+                Some(total) => {
+                    for slot in 1..=total {
+                        let text = self.bar(service, slots.get(&(slot, "")).copied(), (slot, ""));
+                        lines.push((format!("{slot}"), format!("{slot}/{total}: {text}")));
+                    }
+                }
+                None => {
+                    for ((_, node), task) in &slots {
+                        let text = self.bar(service, Some(task), (0, node));
+                        lines.push((
+                            (*node).to_owned(),
+                            format!("{}: {text}", output::short(node)),
+                        ));
+                    }
+                }
+            }
+        }
+        let updating = service.update_status.as_ref().is_some_and(|update| {
+            let in_progress = [UpdateState::Updating, UpdateState::RollbackStarted];
+            in_progress.contains(&update.state()) && self.is_current(update)
+        });
+        View {
+            lines,
+            converged: running == total && live.len() as u64 + finished == total && !updating,
+        }
+    }
+
+    /// Returns the progress of a job's current run, in Docker's wording.
+    fn view_of_job(&self, service: &Service) -> View {
+        let spec = service.spec.clone().unwrap_or_default();
+        let Some(run) = service.present_run() else {
+            let when = spec.schedule.as_ref().map(host::show);
+            let text = format!("waiting for the first run: {}", when.unwrap_or_default());
+            return View {
+                lines: vec![("job".to_owned(), text)],
+                converged: true,
+            };
+        };
+        let of_run = || self.tasks.values().filter(|task| task.run == run.number);
+        let in_state = |wanted| of_run().filter(move |task| state(task) == wanted).count() as u64;
+        let slots: BTreeSet<_> = of_run().map(slot_key).collect();
+        let total = common::replicas(&spec).unwrap_or(slots.len() as u64);
+        let (done, running) = (in_state(TaskState::Complete), in_state(TaskState::Running));
+        let at_once = match spec.mode.and_then(|mode| mode.mode) {
+            Some(Mode::ReplicatedJob(job)) => job.at_once().min(total - done.min(total)),
+            _ => total - done.min(total),
+        };
+        let mut lines = vec![
+            (
+                "job".to_owned(),
+                format!("job progress: {done} out of {total} complete"),
+            ),
+            (
+                "active".to_owned(),
+                format!("active tasks: {running} out of {at_once} tasks"),
+            ),
+        ];
+        for at in slots
+            .iter()
+            .take(if total <= BARS_MAX { usize::MAX } else { 0 })
+        {
+            let tasks = of_run().filter(|task| slot_key(task) == *at);
+            let last = tasks.max_by_key(|task| created(task));
+            let text = match last {
+                Some(task) if state(task) == TaskState::Complete => "complete".to_owned(),
+                task => self.bar(service, task.filter(|task| is_live(task)), *at),
+            };
+            let name = match at {
+                (0, node) => output::short(node).to_owned(),
+                (slot, _) => format!("{slot}/{total}"),
+            };
+            lines.push((name.clone(), format!("{name}: {text}")));
+        }
+        View {
+            lines,
+            converged: run.state() == RunState::Complete,
+        }
+    }
+
+    /// Returns whether the slot's last task has ended and the restart policy will not replace it.
+    fn has_finished(&self, service: &Service, slot: u64) -> bool {
+        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+        let restart = spec.and_then(|task| task.restart.as_ref());
+        let again = restart.map_or(RestartCondition::Any, |restart| restart.condition());
+        let here = self.tasks.values().filter(|task| task.slot == slot);
+        let last = here.max_by_key(|task| created(task));
+        again != RestartCondition::Any
+            && last.is_some_and(|task| {
+                let ended = state(task);
+                let done = ended == TaskState::Complete
+                    || (ended == TaskState::Failed && again == RestartCondition::None);
+                done && up_to_date(task, service)
+            })
+    }
+
+    fn bar(&self, service: &Service, task: Option<&Task>, at: (u64, &str)) -> String {
+        let error = match task {
+            Some(task) if state(task) == TaskState::Running => String::new(),
+            Some(task) if !task_error(task).is_empty() => task_error(task),
+            // While a replacement waits to start, show the error of the task that failed before it.
+            _ => self
+                .tasks
+                .values()
+                .filter(|old| slot_key(old) == at && !is_live(old) && up_to_date(old, service))
+                .max_by_key(|old| created(old))
+                .map(task_error)
+                .unwrap_or_default(),
+        };
+        if !error.is_empty() {
+            // Drop the retry delay, which changes constantly; `service ps` shows it.
+            let what = error.split(" (tried again after").next();
+            return what.unwrap_or_default().to_owned();
+        }
+        let Some(task) = task else {
+            return String::new();
+        };
+        let state = state(task);
+        let rank = STEPS
+            .iter()
+            .rposition(|step| *step == state)
+            .map_or(STEPS.len(), |index| {
+                if state == TaskState::New {
+                    1
+                } else {
+                    index + 1
+                }
+            });
+        let done = BAR * rank / STEPS.len();
+        format!(
+            "{:<9} [{}>{}]",
+            task_state::name(state),
+            "=".repeat(done),
+            " ".repeat(BAR - done)
+        )
+    }
+}
+
+fn state(task: &Task) -> TaskState {
+    task.status
+        .as_ref()
+        .map_or(TaskState::New, |status| status.state())
+}
+
+/// Returns whether the task is meant to run and has not terminated.
+fn is_live(task: &Task) -> bool {
+    task.desired_state() <= TaskState::Running && !task_state::is_terminal(state(task))
+}
+
+fn slot_key(task: &Task) -> (u64, &str) {
+    (task.slot, if task.slot == 0 { &task.node_id } else { "" })
+}
+
+fn created(task: &Task) -> (i64, i32, u64) {
+    let meta = task.meta.unwrap_or_default();
+    let at = meta.created_at.unwrap_or_default();
+    (at.seconds, at.nanos, meta.version.unwrap_or_default().index)
+}
+
+#[cfg(test)]
+mod tests;
