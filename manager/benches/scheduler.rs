@@ -1,8 +1,8 @@
-//! Times the scheduler alone, in the shapes of SwarmKit's `BenchmarkScheduler*`.
+//! Benchmarks the scheduler alone, with the cluster sizes of SwarmKit's `BenchmarkScheduler*`.
 //!
-//! Not a test: it asserts that every task got a node, no node more than its share (and, with
-//! constraints, only nodes that meet them), but no time. Everything goes through the real
-//! `apply`: tasks are made, shown to the scheduler, placed, assigned, and shown again.
+//! Asserts no timings, only that every task got an eligible node and that the spread is even.
+//! Everything goes through the real `apply`: tasks are created, observed by the scheduler, placed,
+//! assigned and observed again.
 //!
 //! `cargo bench -p swarm-manager --bench scheduler [-- NODES/TASKS]`
 
@@ -19,9 +19,9 @@ use swarm_store::{State, testing};
 struct Shape {
     nodes: usize,
     tasks: usize,
-    /// Tasks of one service.
+    /// The number of tasks per service.
     per_service: usize,
-    /// Half of the nodes do not meet the services' constraint.
+    /// Whether the services have a constraint that half of the nodes fail.
     constrained: bool,
 }
 
@@ -49,7 +49,7 @@ const SHAPES: [Shape; 12] = [
     shape(10_000, 1_000_000, 10_000, true),
 ];
 
-/// Actions of one transaction, as the leader's loops pack them.
+/// Number of actions per transaction, as in the leader's loops.
 const BATCH: usize = 2_000;
 
 fn main() {
@@ -112,7 +112,7 @@ impl World {
     }
 }
 
-/// An identifier like those of nodes and services: random, 25 characters.
+/// Returns a deterministic ID that looks like a real one: 25 random characters.
 fn id(kind: u128, number: usize) -> String {
     let number = (kind << 64 | number as u128) + 1;
     swarm_proto::id::encode(number.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
@@ -159,7 +159,7 @@ fn run(shape: &Shape) {
         };
         world.write([testing::create(service)]);
         for numbers in numbers.chunks(BATCH) {
-            // As the orchestrator makes them.
+            // Generate IDs as the orchestrator does.
             let mut ids = Siblings::new();
             let tasks = numbers.iter().map(|&number| NewTask {
                 id: ids.next_id(),
@@ -206,7 +206,7 @@ fn run(shape: &Shape) {
     );
 }
 
-/// Every task has a node; no node has two more tasks than another.
+/// Checks that every task has a node, and that the nodes' task counts differ by at most one.
 fn check(shape: &Shape, state: &State) {
     let mut loads: BTreeMap<&str, usize> =
         state.nodes().map(|node| (node.id.as_str(), 0)).collect();

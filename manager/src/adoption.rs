@@ -1,8 +1,9 @@
-//! Makes the state of a cluster from what its agents hold, when no manager and no backup is left. Pure.
+//! Rebuilds the cluster state from the agents' inventories after all managers and backups are lost.
 //!
-//! An agent has its own tasks whole, and the tables of their networks. No agent is trusted more than another: what it
-//! brings passes the API's validation, and where agents disagree, the version that most of them bring is used. Revisions,
-//! which an agent could forge, only break ties. Privileged services and disagreements are reported by node.
+//! Pure. An agent has complete copies of its own tasks and the endpoint tables of their networks.
+//! No agent is trusted more than another: its objects must pass the API's validation, and where
+//! agents disagree, the majority's version is used. Revisions, which an agent could forge, only
+//! break ties. Privileged services and disagreements are reported by node.
 
 mod vote;
 
@@ -28,27 +29,24 @@ use crate::control::validate;
 use crate::orchestrator::view::is_wanted;
 use crate::scheduler::constraint::same;
 
-/// Why nothing else is done meanwhile.
-pub const GATHERING: &str = "the swarm is being recovered from its agents: run `swarm recover --finish` on its manager when all nodes have accepted it";
-
-/// What comes of the holdings.
+/// The recovered state, with a report for the operator to review.
 #[derive(Debug, Default)]
 pub struct Adoption {
-    /// To begin an epoch with.
+    /// The initial state of the new epoch.
     pub state: State,
-    /// What is known to have been there, and is not in the state: a line each.
+    /// Objects that are known to have existed but could not be recovered, one line each.
     pub lost: BTreeSet<String>,
-    /// Names of workers that are in the tables, and have handed nothing over.
+    /// Names of workers that appear in endpoint tables but have not submitted an inventory.
     pub missing: BTreeSet<String>,
-    /// Services with access to their host, and the nodes that brought them: a line each.
+    /// Services with access to their host, and the nodes that submitted them, one line each.
     pub privileged: BTreeSet<String>,
-    /// What nodes disagree on, and whose version is used: a line each.
+    /// Conflicts between nodes, and the version that was chosen, one line each.
     pub disagreements: BTreeSet<String>,
-    /// The labels that each node claims: a line each.
+    /// The labels that each node claims: one line each.
     pub labels: BTreeSet<String>,
 }
 
-/// What root does not want adopted.
+/// Services and nodes that the operator excludes from the recovery.
 #[derive(Debug, Default)]
 pub struct Exclusions {
     /// Names or IDs of services.
@@ -57,13 +55,13 @@ pub struct Exclusions {
     pub nodes: Vec<String>,
 }
 
-/// One node's holdings.
+/// One node's inventory.
 struct Source<'a> {
-    /// What reports call it: its hostname, with its ID if that is ambiguous.
+    /// The node's name in reports: its hostname, plus its ID if the hostname is ambiguous.
     name: String,
-    /// As the new manager admitted it.
+    /// The node as the new manager admitted it.
     admitted: &'a Node,
-    /// As it describes itself.
+    /// The node as its agent describes it.
     claimed: &'a Node,
     held: &'a Holdings,
 }
@@ -71,10 +69,13 @@ struct Source<'a> {
 /// The chosen table of each network.
 type Tables<'a> = BTreeMap<&'a str, &'a HeldNetwork>;
 
-/// `gathering` is the state of the new manager, with its cluster object and a node for each of the `holdings`.
+/// Builds the cluster state from the nodes' inventories.
+///
+/// `gathering` is the new manager's state: its cluster object and a node for each of the
+/// `holdings`.
 ///
 /// # Errors
-/// An exclusion matches nothing.
+/// Fails if an exclusion matches no service or node.
 pub fn adopt(
     gathering: &State,
     mut holdings: Vec<Holdings>,
@@ -87,7 +88,7 @@ pub fn adopt(
     for name in &excluded.services {
         let mut tasks = holdings.iter().flat_map(|held| &held.tasks);
         if !tasks.any(|task| is_of_service(task, name)) {
-            return Err(format!("no node has brought a service {name:?}"));
+            return Err(format!("cannot exclude service {name:?}: no node has submitted it"));
         }
     }
     let mut ignored = BTreeSet::new();
@@ -97,7 +98,7 @@ pub fn adopt(
             .extract_if(.., |source| is_named(source.admitted))
             .collect();
         if matched.is_empty() {
-            return Err(format!("no node {name:?} has handed anything over"));
+            return Err(format!("cannot exclude node {name:?}: it has not submitted its inventory"));
         }
         ignored.extend(
             matched
@@ -165,7 +166,7 @@ impl<'a> Source<'a> {
         self.held.networks.iter().flat_map(|table| &table.endpoints)
     }
 
-    /// ID and spec of its secrets or configs, each with the whole object.
+    /// Returns the ID, spec and full object of each of the node's secrets or configs.
     fn files(&self, kind: ObjectKind) -> Vec<(&'a str, Option<&'a FileSpec>, Kind)> {
         match kind {
             ObjectKind::Secret => (self.held.secrets.iter())
@@ -196,7 +197,7 @@ fn is_of_service(task: &Task, name: &str) -> bool {
         && (task.service_id == name || annotations.is_some_and(|named| named.name == name))
 }
 
-/// The spec of the service that `task` was made from, as far as a task tells it.
+/// Reconstructs the spec of the task's service, as far as the task records it.
 fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
     let mut spec = ServiceSpec {
         annotations: task.service_annotations.as_deref().cloned(),
@@ -216,7 +217,7 @@ fn service_spec(task: &Task, replicas: u64) -> ServiceSpec {
     spec
 }
 
-/// The parts in which the services of two tasks differ.
+/// Lists the parts of the service spec in which two tasks differ.
 fn differences(a: &Task, b: &Task) -> Vec<&'static str> {
     let ports = |task: &Task| {
         task.endpoint
@@ -244,7 +245,8 @@ fn image_of(task: &Task) -> &str {
 }
 
 impl Adoption {
-    /// Returns whether the object, which `holders` have brought, is in the state now.
+    /// Adds an object that the nodes `holders` submitted to the state. Returns whether it was
+    /// accepted.
     fn take(&mut self, name: &str, holders: &str, object: Kind) -> bool {
         let object = Object {
             object: Some(object),
@@ -259,7 +261,7 @@ impl Adoption {
         false
     }
 
-    /// Returns whether the object has passed validation; it is lost otherwise.
+    /// Returns whether the object passed validation, and reports it as lost otherwise.
     fn is_valid<T>(
         &mut self,
         subject: &str,
@@ -273,7 +275,8 @@ impl Adoption {
         checked.is_ok()
     }
 
-    /// The chosen variant of each network, with its newest table first. Those that more nodes bring come first.
+    /// Chooses a variant of each network, with its newest table first. Sorts the networks by the
+    /// number of nodes that submitted them, highest first.
     fn choose_networks<'a>(
         &mut self,
         sources: &'a [Source<'a>],
@@ -330,7 +333,7 @@ impl Adoption {
         if let Some(chosen) = ports.first() {
             cluster.data_path_port = chosen.items[0];
         }
-        // The token has let its holders bring services.
+        // Replace the join tokens: during the recovery, their holders could submit services.
         if let Some(root) = &mut cluster.root_ca {
             root.join_tokens = RootDigest::of_pem(&root.cert_pem)
                 .ok()
@@ -340,7 +343,7 @@ impl Adoption {
     }
 
     fn nodes(&mut self, gathering: &State, sources: &[Source<'_>], tables: &Tables<'_>) {
-        // What the other nodes' tables call each node.
+        // The hostname of each node according to the other nodes' tables.
         let mut called: BTreeMap<&str, BTreeSet<(&str, &str)>> = BTreeMap::new();
         for source in sources {
             for row in source
@@ -355,7 +358,7 @@ impl Adoption {
         }
         for source in sources {
             let mut node = source.claimed.clone();
-            // Its own word comes last, and loses a tie.
+            // The node's own claim comes last, so it loses a tie.
             let own =
                 [source.claimed, source.admitted].map(|own| (source.name.as_str(), own.hostname()));
             let others = called
@@ -395,7 +398,7 @@ impl Adoption {
                 self.labels
                     .insert(format!("{} claims {}", source.name, labels.join(", ")));
             }
-            // A place that the newest table does not have may be another's by now.
+            // An ingress address that is missing from the newest table may have been reallocated.
             node.ingress.take_if(|place| {
                 let mut rows = tables
                     .get(place.network_id.as_str())
@@ -457,7 +460,7 @@ impl Adoption {
                 if excluded.iter().any(|name| is_of_service(task, name)) {
                     continue;
                 }
-                // A node that was cut off still has tasks that the others know to be replaced.
+                // A partitioned node still has tasks that the other nodes know to be replaced.
                 if task.networks.is_empty() || rows.contains_key(task.id.as_str()) {
                     self.check_files(source, task);
                     let claim = (source.name.as_str(), task);
@@ -504,7 +507,7 @@ impl Adoption {
                     continue;
                 }
                 let status = task.status.get_or_insert_default();
-                // An agent keeps no status of persons' containers.
+                // Agents store no status for the attachments of standalone containers.
                 if task.service_id.is_empty()
                     && rows.get(task.id.as_str()).is_some_and(|row| row.ready)
                 {
@@ -519,7 +522,7 @@ impl Adoption {
         }
     }
 
-    /// Reports a secret or config that a node would be sent for `task` although it has not brought that data itself.
+    /// Reports a secret or config that the node would receive for `task` but did not submit itself.
     fn check_files(&mut self, source: &Source<'_>, task: &Task) {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
             let containers = task.spec.iter().flat_map(|spec| &spec.container);
@@ -543,7 +546,8 @@ impl Adoption {
         }
     }
 
-    /// Groups the tasks of one service by spec, the chosen one first. Invalid specs are left out with their tasks.
+    /// Groups the tasks of one service by spec, the chosen one first. Invalid specs are left out
+    /// with their tasks.
     fn choose_spec<'a>(
         &mut self,
         mut tasks: Vec<(&'a str, &'a Task)>,
@@ -629,7 +633,7 @@ impl Adoption {
         }
     }
 
-    /// Returns whether the service of this task is in the state now.
+    /// Recreates the service of this task. Returns whether it was added to the state.
     fn service(
         &mut self,
         newest: &Task,
@@ -642,7 +646,7 @@ impl Adoption {
         let name = spec.name().to_owned();
         if newest.run > 0 {
             self.lost.insert(format!(
-                "job {name}: no agent knows how far it was; its tasks are stopped"
+                "job {name}: its progress cannot be recovered; its tasks are stopped"
             ));
             return false;
         }
@@ -717,7 +721,7 @@ impl Adoption {
         self.take(&name, holders, Kind::Service(service))
     }
 
-    /// What the tables name, and no agent has brought.
+    /// Reports services and nodes that appear in the tables but that no agent submitted.
     fn note_absent<'a>(
         &mut self,
         sources: &[Source<'a>],

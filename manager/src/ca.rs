@@ -1,9 +1,8 @@
-//! The CA: gives out the root, and certificates to those who may have one.
+//! The certificate authority: serves the root certificate and issues node certificates.
 //!
-//! Runs on every manager: the root's key is in the replicated cluster object, so
-//! any of them signs. Reads are linearizable, a new node is proposed through
-//! [`Consensus`]; starts no loops. A certificate's subject, names and life are
-//! chosen here, never by the applicant.
+//! Runs on every manager: the root key is in the replicated cluster object, so any manager can
+//! sign. Reads are linearizable, and a new node is proposed through [`Consensus`]. Starts no loops.
+//! The CA chooses a certificate's subject, names and lifetime; the applicant never does.
 
 mod init;
 mod roots;
@@ -28,30 +27,32 @@ use swarm_store::{Consensus, ProposeError, ReadError, State, Store};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-pub use init::{Founding, InitParams, first_node, initial_transaction};
+pub use init::{Bootstrap, InitParams, first_node, initial_transaction};
 pub(crate) use roots::root_of;
 use roots::{cert_life, issuer_of, root_pem};
 pub use roots::{certify_self, new_tokens};
 
-use crate::adoption::GATHERING;
 use crate::clock::{Clock, timestamp};
-use crate::timing::EXPIRED_RENEWED;
+use crate::timing::EXPIRED_RENEWAL_WINDOW;
 
-/// Longest hostname that is taken from an applicant.
+/// The error for every write and join while the cluster is being recovered from its agents.
+pub const GATHERING: &str = "the swarm is being recovered from its agents: run `swarm recover --finish` on its manager when all nodes have accepted it";
+
+/// Maximum length of an applicant's hostname.
 const HOSTNAME_MAX: usize = 253;
 
-/// Bytes of a SHA-256.
+/// Length in bytes of the claim to a former node ID: a SHA-256 digest.
 const CLAIM_LEN: usize = 32;
 
-/// Names and addresses of one node.
+/// Maximum number of names and addresses in a node's server certificate.
 const SERVER_NAMES_MAX: usize = 64;
 
-/// The `Ca` service.
+/// The `Ca` gRPC service.
 pub struct CaService {
     consensus: Arc<dyn Consensus>,
     node_id: NodeId,
     clock: Clock,
-    /// Until then, certificates that have expired are renewed.
+    /// The deadline until which expired certificates are renewed.
     renews_expired: Mutex<Option<Instant>>,
 }
 
@@ -62,7 +63,7 @@ impl std::fmt::Debug for CaService {
 }
 
 impl CaService {
-    /// The service on the manager `node_id`.
+    /// Creates the service for the manager `node_id`.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>, node_id: NodeId, clock: Clock) -> Self {
         Self {
@@ -73,13 +74,13 @@ impl CaService {
         }
     }
 
-    /// For an hour, members whose certificates have expired get new ones from this manager.
+    /// Lets members renew expired certificates at this manager for one hour.
     pub fn allow_expired(&self) {
-        *self.renews_expired.lock() = Some(Instant::now() + EXPIRED_RENEWED);
+        *self.renews_expired.lock() = Some(Instant::now() + EXPIRED_RENEWAL_WINDOW);
     }
 
-    /// The same certificate with a new life. That needs no quorum: it says nothing that the old one did not, and each of its
-    /// requests is checked against the state.
+    /// Reissues an expired certificate with a new lifetime. Needs no quorum: the new certificate
+    /// asserts nothing that the old one did not, and every request is checked against the state.
     fn renew_expired(
         &self,
         request: &IssueCertificateRequest,
@@ -91,7 +92,7 @@ impl CaService {
             .is_none_or(|until| until < Instant::now())
         {
             return Err(Status::permission_denied(
-                "this node's certificate has expired: `swarm recover --certificates` on a manager lets it have a new one",
+                "this node's certificate has expired: run `swarm recover --certificates` on a manager to allow its renewal",
             ));
         }
         let state = self.consensus.store().state();
@@ -105,7 +106,7 @@ impl CaService {
                 "{subject} is not in the cluster"
             )));
         };
-        // Its next renewal would make a manager's key of an old worker's key.
+        // The next renewal would turn an old worker key into a manager key.
         if node.role() == NodeRole::Manager && subject.as_of < node.role_since {
             return Err(Status::permission_denied(format!(
                 "{subject} was promoted after this certificate was made: demote it first"
@@ -123,7 +124,8 @@ impl CaService {
         })
     }
 
-    /// Makes the node that a token's holder becomes. Also returns the index of the state that has it.
+    /// Creates a node for the holder of a join token. Returns its ID, its role and the index of the
+    /// state that contains it.
     async fn admit(
         &self,
         state: &State,
@@ -137,7 +139,8 @@ impl CaService {
             tracing::warn!(from, hostname = %request.hostname, "join refused: invalid join token");
             return Err(Status::permission_denied("invalid join token"));
         };
-        // An eviction from here on would leave a node without a certificate in the state.
+        // Evicting the connection from here on would leave a node without a certificate in the
+        // state.
         if let Some(ticket) = ticket.upgrade() {
             ticket.authenticated();
         }
@@ -145,25 +148,25 @@ impl CaService {
             (false, "") => (NodeId::random(), role),
             (false, _) => {
                 return Err(Status::failed_precondition(
-                    "this swarm adopts no nodes now: `swarm leave`, then `swarm join`",
+                    "this swarm is not being recovered from its agents: run `swarm leave`, then `swarm join`",
                 ));
             }
             (true, "") => return Err(Status::failed_precondition(GATHERING)),
             (true, id) if id == self.node_id.as_str() => {
-                return Err(Status::permission_denied("that is the ID of the manager"));
+                return Err(Status::permission_denied("the former node ID is the ID of this manager"));
             }
             (true, _) if request.claim.len() != CLAIM_LEN => {
-                return Err(Status::invalid_argument("a former ID needs its claim"));
+                return Err(Status::invalid_argument("a former node ID requires a valid claim"));
             }
             (true, id) => match state.node(id) {
                 None => (id.into(), NodeRole::Worker),
-                // Its first attempt was cut short.
+                // The node retries after an interrupted attempt.
                 Some(node) if node.claim == request.claim => {
                     return Ok((id.into(), NodeRole::Worker, state.index()));
                 }
                 Some(node) => {
                     return Err(Status::already_exists(format!(
-                        "{} has accepted this manager under the ID {id} already; if that was not this node, begin anew: `swarm leave --force` on the manager",
+                        "{} has accepted this manager under the ID {id} already; if that was not this node, run `swarm leave --force` on the manager and restart the recovery",
                         node.hostname()
                     )));
                 }
@@ -204,9 +207,10 @@ impl CaService {
     }
 }
 
-/// What [`swarm_identity::AuthorizeLayer`] asks at each request of a peer: removed
-/// nodes are refused, and a manager that was demoted has a worker's rights from
-/// the moment the cluster says so, whatever its certificate says. See [`swarm_store::State::standing`].
+/// Returns the check that [`swarm_identity::AuthorizeLayer`] runs on each request of a peer.
+///
+/// Removed nodes are rejected. A demoted manager has a worker's rights as soon as the demotion is
+/// applied, regardless of its certificate. See [`swarm_store::State::standing`].
 #[must_use]
 pub fn admission(store: Arc<Store>) -> Check {
     Arc::new(move |peer: &PeerIdentity| {
@@ -241,7 +245,7 @@ impl Ca for CaService {
         &self,
         _: Request<GetRootCaRequest>,
     ) -> Result<Response<GetRootCaResponse>, Status> {
-        // From the replica as it is: the root must be had without a leader too.
+        // Read the local replica: the root must be available without a leader.
         let state = self.consensus.store().state();
         let root = state.cluster().and_then(|cluster| cluster.root_ca.as_ref());
         let cert_pem = root.ok_or_else(no_cluster)?.cert_pem.clone();
@@ -297,7 +301,8 @@ impl Ca for CaService {
                 (subject, chain)
             }
             Caller::Local | Caller::Anonymous => {
-                // Tried before the node is made: a bad request leaves no node behind.
+                // Sign once before creating the node, so that an invalid request leaves no node
+                // behind.
                 sign(&subject(NodeId::from("applicant"), NodeRole::Worker, 0))?;
                 let (id, role, index) = self.admit(&state, &request, &from, &ticket).await?;
                 let subject = subject(id, role, index);
@@ -325,13 +330,13 @@ impl Ca for CaService {
         let request = request.into_inner();
         if request.names.len() > SERVER_NAMES_MAX {
             return Err(Status::invalid_argument(format!(
-                "a node has at most {SERVER_NAMES_MAX} names"
+                "a node's certificate can have at most {SERVER_NAMES_MAX} names"
             )));
         }
         let state = self.consensus.read().await.map_err(read_status)?;
         let cluster = state.cluster().ok_or_else(no_cluster)?;
         let (refused, names) =
-            (request.names.into_iter()).partition(|name| is_another_s(name, &peer.node_id, &state));
+            (request.names.into_iter()).partition(|name| belongs_to_other_node(name, &peer.node_id, &state));
         let chain = root_of(cluster)?
             .sign_server(
                 &request.csr_pem,
@@ -352,14 +357,14 @@ impl Ca for CaService {
     }
 }
 
-/// Names that are another node's, by which its clients would be led to this one.
-fn is_another_s(name: &str, node_id: &str, state: &State) -> bool {
-    // An address has several spellings.
+/// Whether `name` belongs to another node, which a certificate for it could impersonate.
+fn belongs_to_other_node(name: &str, node_id: &str, state: &State) -> bool {
+    // An IP address has several textual forms.
     let same = |known: &str| match (known.parse::<IpAddr>(), name.parse::<IpAddr>()) {
         (Ok(known), Ok(name)) => known.to_canonical() == name.to_canonical(),
         _ => known.eq_ignore_ascii_case(name),
     };
-    // "h2.example.com" is h2, too.
+    // "h2.example.com" also matches the hostname h2.
     let host = name.split('.').next().unwrap_or(name);
     let mut others = state.nodes().filter(|node| node.id != node_id);
     others.any(|other| {
@@ -374,7 +379,7 @@ fn is_another_s(name: &str, node_id: &str, state: &State) -> bool {
     })
 }
 
-/// The first parts of two names are the same, and no numbers as in addresses.
+/// Whether the first label of `known` equals `host`. Numeric labels (IP addresses) never match.
 fn same_host(known: &str, host: &str) -> bool {
     let known = known.split('.').next().unwrap_or(known);
     !known.is_empty()

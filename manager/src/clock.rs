@@ -1,21 +1,21 @@
-//! Points in time, as the decisions see them: a [`Duration`] since the Unix epoch.
+//! Wall-clock time, represented as a [`Duration`] since the Unix epoch.
 //!
-//! Decisions get `now` as an argument. A clock that jumps back makes elapsed
-//! times zero, never negative.
+//! Decision functions take `now` as an argument. If the clock jumps back, elapsed times are zero,
+//! never negative.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use prost_types::Timestamp;
 
-/// Clocks of managers that are right differ by less. A stored time that is further ahead was
-/// written by a clock that was wrong, and is no reason to wait for it.
-pub const CLOCKS_DIFFER: Duration = Duration::from_secs(10);
+/// Maximum clock skew between managers. A stored time further in the future was written by a wrong
+/// clock, and is not waited for.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);
 
-/// Where loops read the time since the Unix epoch.
+/// A source of the time since the Unix epoch.
 pub type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// The machine's clock.
+/// Returns the system clock.
 #[must_use]
 pub fn system_clock() -> Clock {
     Arc::new(|| {
@@ -25,7 +25,7 @@ pub fn system_clock() -> Clock {
     })
 }
 
-/// A stored time. Times before 1970 count as 1970.
+/// Converts a stored timestamp. Times before 1970 are clamped to the epoch.
 #[must_use]
 pub fn since_epoch(at: &Timestamp) -> Duration {
     match u64::try_from(at.seconds) {
@@ -37,7 +37,7 @@ pub fn since_epoch(at: &Timestamp) -> Duration {
     }
 }
 
-/// A time to store.
+/// Converts a time to its stored form.
 #[must_use]
 pub fn timestamp(at: Duration) -> Timestamp {
     Timestamp {
@@ -46,7 +46,7 @@ pub fn timestamp(at: Duration) -> Timestamp {
     }
 }
 
-/// A span in a spec, or what its absence means. Negative ones count as zero.
+/// Converts a duration from a spec; returns `absent` if it is unset. Negative values become zero.
 #[must_use]
 pub fn span(given: Option<&prost_types::Duration>, absent: Duration) -> Duration {
     match given {

@@ -1,11 +1,11 @@
-//! The Control API: what people and programs speak to a manager.
+//! The Control API: the gRPC interface through which users and programs manage the cluster.
 //!
-//! One file per noun. Reads wait until this replica has everything that was
-//! committed before the call; writes are checked at the border ([`validate`]),
-//! then become one transaction, which apply accepts or refuses as a whole.
-//! Never returns keys, tokens (except where they are asked for) or registry
-//! credentials. Starts no loops: a watch is driven by its connection. Who may
-//! call is decided before, by the connection's certificate; which objects a person may touch, in [`rights`].
+//! One file per kind of object. Reads wait until this replica has everything that was committed
+//! before the request. Writes are validated ([`validate`]), then become one transaction, which
+//! apply accepts or rejects as a whole. Never returns registry credentials, and returns keys and
+//! tokens only from the methods meant for them. Starts no loops: a watch is driven by its
+//! connection. Access to methods is checked earlier, by the connection's certificate; access to
+//! objects is checked in [`rights`].
 
 mod attachment;
 mod client_certificate;
@@ -16,7 +16,7 @@ mod files;
 mod filter;
 mod network;
 mod node;
-mod of_agents;
+mod agent_api;
 mod page;
 mod ports;
 pub(crate) mod privileges;
@@ -77,7 +77,7 @@ use self::transfers::Transfers;
 use crate::clock::{Clock, timestamp};
 use crate::timing::APPLY_MAX;
 
-/// Most watches that one manager serves at the same time.
+/// Maximum number of concurrent watches on one manager.
 const WATCHES_MAX: usize = 1024;
 
 /// The Control API of one manager.
@@ -91,9 +91,9 @@ pub struct Control {
     watches: Arc<Semaphore>,
     user_watches: swarm_identity::admission::Quota,
     transfers: Arc<Transfers>,
-    /// Who is served; `None` = an agent.
-    person: Option<Arc<Person>>,
-    /// What is beyond the limits of the person is left out of the state.
+    /// The calling user; `None` for an agent.
+    principal: Option<Arc<Person>>,
+    /// Whether reads omit objects outside the user's limits.
     hides: bool,
 }
 
@@ -106,7 +106,8 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// The API of the manager on `node_id`. `stopping` ends the watches; `threads` expand templates.
+    /// Creates the API of the manager `node_id`. `stopping` ends the watches; `threads` expand
+    /// templates.
     #[must_use]
     pub fn new(
         consensus: Arc<dyn Consensus>,
@@ -123,38 +124,39 @@ impl Control {
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
             user_watches: watch::user_quota(),
             transfers: Arc::new(Transfers::new(threads)),
-            person: None,
+            principal: None,
             hides: false,
         }
     }
 
-    /// What agents ask for persons' own containers, as a gRPC service.
+    /// Returns the gRPC service through which agents attach standalone containers to networks.
     #[must_use]
     pub fn attachments(&self) -> AttachmentsServer<Self> {
         AttachmentsServer::new(self.clone())
     }
 
-    /// What agents ask about their tasks, as a gRPC service.
+    /// Returns the gRPC service for agents' requests about their tasks.
     #[must_use]
     pub fn tasks(&self) -> TasksServer<Self> {
         TasksServer::new(self.clone())
     }
 
-    /// As a gRPC service, with the size limit of a message.
+    /// Wraps the API in a gRPC server with the message size limit.
     #[must_use]
     pub fn into_server(self) -> ControlServer<Self> {
         ControlServer::new(self).max_decoding_message_size(swarm_proto::defaults::MESSAGE_MAX)
     }
 
-    /// For a request that changes something: each write is checked against the caller's rights, and has the caller's name.
+    /// Binds the API to the caller of a write request. Each write is checked against the caller's
+    /// rights and records the caller as its author.
     fn changed_by<T>(&self, request: &Request<T>) -> Self {
         Self {
-            person: Some(person_of(request)),
+            principal: Some(person_of(request)),
             ..self.clone()
         }
     }
 
-    /// For a request that only reads.
+    /// Binds the API to the caller of a read request, hiding objects outside the caller's limits.
     fn seen_by<T>(&self, request: &Request<T>) -> Self {
         Self {
             hides: true,
@@ -162,18 +164,18 @@ impl Control {
         }
     }
 
-    /// The state with everything that was committed before this call.
+    /// Reads the state linearizably: it includes everything committed before this call.
     async fn state(&self) -> Result<Arc<State>, Status> {
         let state = self.consensus.read().await.map_err(error::read)?;
-        Ok(match self.person.as_ref().filter(|_| self.hides) {
-            Some(person) => rights::seen(state, &person.rights),
+        Ok(match self.principal.as_ref().filter(|_| self.hides) {
+            Some(principal) => rights::seen(state, &principal.rights),
             None => state,
         })
     }
 
-    /// A state that has the version that an update expects. If this replica has it, nobody is
-    /// asked whether there is a newer one: apply compares the version once more, and what `has`
-    /// looks at is all that the update is decided from.
+    /// Returns a state with the version that an update expects. Skips the linearizable read if the
+    /// local replica satisfies `has`. That is safe because apply compares the version again, and
+    /// the update depends only on the data that `has` checks.
     async fn state_with(&self, has: impl Fn(&State) -> bool) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if has(&here) {
@@ -182,9 +184,10 @@ impl Control {
         self.state().await
     }
 
-    /// Who is served, and from where: a socket is on this manager's host.
+    /// Returns the caller's name and origin. For a Unix socket, the origin is this manager's
+    /// hostname.
     fn author(&self, state: &State) -> Option<Author> {
-        let mut author = self.person.as_ref()?.author.clone();
+        let mut author = self.principal.as_ref()?.author.clone();
         if author.from.is_empty()
             && let Some(node) = state.node(&self.node_id)
         {
@@ -194,17 +197,17 @@ impl Control {
     }
 
     fn check_rights(&self, state: &State, actions: &[StoreAction]) -> Result<(), Status> {
-        let mut person = self.person.iter();
-        person.try_for_each(|person| rights::check(state, person, actions))
+        let mut principal = self.principal.iter();
+        principal.try_for_each(|principal| rights::check(state, principal, actions))
     }
 
     fn record_claims(&self, state: &State, actions: &mut Vec<StoreAction>, is_undo: bool) {
-        if let Some(person) = &self.person {
-            rights::claims::record(state, person, actions, is_undo);
+        if let Some(principal) = &self.principal {
+            rights::claims::record(state, principal, actions, is_undo);
         }
     }
 
-    /// Commits, and returns this replica's state once it has the write.
+    /// Commits the actions, and returns this replica's state once it has applied them.
     async fn write(&self, mut actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         self.record_claims(&self.consensus.store().state(), &mut actions, false);
         self.commit(actions).await
@@ -214,7 +217,7 @@ impl Control {
     async fn commit(&self, actions: Vec<StoreAction>) -> Result<Arc<State>, Status> {
         let here = self.consensus.store().state();
         if here.is_gathering() {
-            return Err(Status::failed_precondition(crate::adoption::GATHERING));
+            return Err(Status::failed_precondition(crate::ca::GATHERING));
         }
         self.check_rights(&here, &actions)?;
         let transaction = Transaction {
@@ -265,7 +268,7 @@ fn remove(kind: ObjectKind, id: &str, expected_version: u64) -> StoreAction {
     }
 }
 
-/// The meta that makes an update expect `version`.
+/// Returns the metadata that makes an update conditional on `version`.
 fn expecting(version: u64) -> Option<Meta> {
     Some(Meta {
         version: Some(Version { index: version }),
@@ -273,36 +276,36 @@ fn expecting(version: u64) -> Option<Meta> {
     })
 }
 
-/// An object whose ID was just resolved.
+/// Clones an object whose ID was just resolved, or returns `NotFound`.
 fn found<T: Clone>(object: Option<&Arc<T>>, kind: &str, id: &str) -> Result<T, Status> {
     object
         .map(|object| T::clone(object))
         .ok_or_else(|| Status::not_found(format!("{kind} {id} not found")))
 }
 
-/// An object that a transaction just wrote is there unless somebody removed it at once. That
-/// is no "not found": others may have seen what was written.
+/// Clones an object that a transaction just wrote. If it was removed concurrently, the error is
+/// `Unknown` rather than `NotFound`, because other clients may have seen the write.
 fn written<T: Clone>(object: Option<&Arc<T>>, kind: &str, id: &str) -> Result<T, Status> {
     object.map(|object| T::clone(object)).ok_or_else(|| {
         Status::unknown(format!(
-            "{kind} {id} was written, and removed by somebody else at once"
+            "{kind} {id} was written, but a concurrent request removed it"
         ))
     })
 }
 
-/// An answer that fits into one message, or a sentence that says what to do about it.
-fn bounded<M: Message>(answer: M) -> Result<M, Status> {
-    let size = answer.encoded_len();
+/// Returns the response if it fits into one message, or an error with advice otherwise.
+fn bounded<M: Message>(response: M) -> Result<M, Status> {
+    let size = response.encoded_len();
     if size <= swarm_proto::defaults::MESSAGE_MAX {
-        return Ok(answer);
+        return Ok(response);
     }
     Err(too_large(size))
 }
 
-/// The answer has (at least) `size` bytes.
+/// Returns the error for an oversized response of at least `size` bytes.
 fn too_large(size: usize) -> Status {
     Status::resource_exhausted(format!(
-        "the answer has {size} bytes or more, where {} fit; ask for pages (page_size), narrow it with filters, or watch instead",
+        "the response has at least {size} bytes, more than the limit of {}; request pages (page_size), narrow it with filters, or watch instead",
         swarm_proto::defaults::MESSAGE_MAX
     ))
 }
@@ -412,7 +415,7 @@ impl ControlApi for Control {
             true => self.members_mark().await?,
             false => 0,
         };
-        // The node may be in another cluster by now, whose index is the same.
+        // Include the cluster ID: the node may have joined another cluster with the same index.
         let cluster = state.cluster().map(|cluster| &cluster.id);
         let mut hasher = DefaultHasher::new();
         (cluster, members).hash(&mut hasher);
@@ -773,9 +776,9 @@ impl ControlApi for Control {
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = Caller::of(&request).peer().cloned();
-        let person = person_of(&request);
+        let principal = person_of(&request);
         let control = self.changed_by(&request);
-        let messages = rights::watched(control.watch(request.into_inner()).await?, person);
+        let messages = rights::watched(control.watch(request.into_inner()).await?, principal);
         Ok(Response::new(match caller {
             Some(peer) => watch::for_manager(messages, self.consensus.store().clone(), peer),
             None => messages,

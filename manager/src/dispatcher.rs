@@ -1,10 +1,9 @@
-//! The manager's agent-facing side: sessions, assignments, statuses, liveness.
+//! The manager's agent-facing side: sessions, assignments, task statuses and liveness.
 //!
-//! Runs on every manager and works on its own replica: an agent may open its
-//! session anywhere. One loop (the hub) follows the store, works out once what
-//! a batch of changes means for assignments, and hands each session its part; one
-//! loop (the intake) puts what agents report into transactions; one reports to
-//! the leader who is alive. It never decides what runs where.
+//! Runs on every manager and reads the local replica, so an agent may connect to any manager.
+//! Starts three loops. The hub follows the store, computes once how a batch of changes affects
+//! assignments, and sends each session its part. The intake batches agents' reports into
+//! transactions. The reporter sends heartbeats on to the leader. Never decides where tasks run.
 
 mod assignments;
 mod hub;
@@ -33,13 +32,13 @@ use crate::leader::LeaderLoop;
 pub use assignments::{
     Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables, messages,
 };
-pub use liveness::{Connect, Findings, Hearing, Liveness, Tracker, heartbeat_period};
+pub use liveness::{Connect, Verdict, LeaderContact, Liveness, Tracker, heartbeat_period};
 pub use relay::Relay;
 pub use session::Sessions;
 
-/// A loop of the leader that looks at all nodes, or all tasks of a network, rests for so many times what that cost
-/// before it does again for what agents have said meanwhile.
-const REST: u32 = 9;
+/// Pause between passes of a leader loop over all nodes or all tasks of a network, as a multiple of
+/// the last pass's duration. Applies to passes triggered by agents' reports.
+const PAUSE_FACTOR: u32 = 9;
 
 /// Owns the dispatcher's loops and sessions.
 #[derive(Debug)]
@@ -53,8 +52,8 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Starts the loops. `node_id` is this manager's node; `connect` reaches the leader where nothing waits, `reach` any
-    /// manager for all else.
+    /// Starts the loops. `node_id` is this manager's node. `connect` opens a dedicated low-latency
+    /// connection to the leader; `reach` connects to any manager for all other traffic.
     #[must_use]
     pub fn start(
         consensus: Arc<dyn Consensus>,
@@ -73,7 +72,7 @@ impl Dispatcher {
             cancel.clone(),
         );
         let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
-        let (hub, hub_loop) = hub::hub(consensus.clone(), liveness.hearing(), cancel.clone());
+        let (hub, hub_loop) = hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());
         let (intake, intake_loop) =
             intake::intake(consensus.clone(), node_id, clock, cancel.clone());
         let mut loops = JoinSet::new();
@@ -100,7 +99,7 @@ impl Dispatcher {
         }
     }
 
-    /// The service that agents speak to.
+    /// Returns the gRPC service for agent sessions.
     #[must_use]
     pub fn service(&self) -> DispatcherServer<Sessions> {
         DispatcherServer::new(self.sessions.clone())
@@ -108,31 +107,32 @@ impl Dispatcher {
             .max_encoding_message_size(MESSAGE_MAX)
     }
 
-    /// The service that other managers report to.
+    /// Returns the gRPC service that receives other managers' liveness reports.
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         LivenessServer::new(self.liveness.clone()).max_decoding_message_size(MESSAGE_MAX)
     }
 
-    /// The service by which agents open connections to their node's API, and managers pass them on.
+    /// Returns the gRPC service that relays connections to the nodes' APIs.
     #[must_use]
     pub fn relay_service(&self) -> RelayServer<Relay> {
         self.relay.service()
     }
 
-    /// Connections to the API of nodes.
+    /// Returns the relay, which connects to the nodes' APIs.
     #[must_use]
     pub fn relay(&self) -> &Relay {
         &self.relay
     }
 
-    /// What the managers hear, and what the nodes have acknowledged.
+    /// Returns the record of the nodes' heartbeats and acknowledgements.
     #[must_use]
     pub fn liveness(&self) -> &Liveness {
         &self.liveness
     }
 
-    /// The loops that run while this manager leads: one marks nodes, one lets tasks be stopped.
+    /// Returns the leader-only loops: one marks nodes ready or down, one releases tasks for
+    /// stopping.
     #[must_use]
     pub fn leader_loops(&self) -> Vec<LeaderLoop> {
         vec![
@@ -141,20 +141,20 @@ impl Dispatcher {
         ]
     }
 
-    /// Ends all sessions (their agents go elsewhere) and loops; returns once they have ended.
+    /// Ends all sessions and loops, and waits for them. The agents reconnect to other managers.
     pub async fn stop(mut self) {
         self.cancel.cancel();
         self.running.close();
         self.running.wait().await;
         while let Some(ended) = self.loops.join_next().await {
             if let Err(error) = ended {
-                tracing::error!(%error, "a loop of the dispatcher failed");
+                tracing::error!(%error, "a dispatcher loop failed");
             }
         }
     }
 }
 
-/// The messages of a node's complete set, for the fuzz targets.
+/// Returns the messages of a node's complete assignment set, for the fuzz targets.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn complete(
     state: &swarm_store::State,

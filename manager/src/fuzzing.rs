@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: requests of the Control API, and what the managers make of them.
+//! Fuzzing entry points for Control API requests and the managers' resulting decisions.
 //!
-//! Each function takes what somebody else may send and panics when a rule is broken;
-//! `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is broken; `seeds` provides valid
+//! inputs. Built only with the `fuzzing` feature.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
@@ -31,9 +31,10 @@ use crate::orchestrator;
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::{Scheduler, Spread};
 
-/// Requests of one input.
+/// Maximum number of requests per input.
 const REQUESTS: usize = 12;
-/// More replicas are accepted, but not made here: an input shall take milliseconds.
+/// Maximum number of replicas to orchestrate. More are accepted, but an input must take only
+/// milliseconds.
 const REPLICAS: u64 = 40;
 
 static BASE: LazyLock<State> = LazyLock::new(|| {
@@ -74,9 +75,11 @@ fn service(name: &str) -> v1::Service {
     }
 }
 
-/// Requests, each a kind and a message with its length before it: none panics, refusals are the
-/// caller's fault, and what is accepted can be decided on, written to a snapshot and read back.
-/// Returns the state afterwards.
+/// Runs a sequence of requests, each a kind byte and a length-delimited message. Returns the final
+/// state.
+///
+/// Checks that no request panics or causes an internal error, and that the accepted state can be
+/// orchestrated, written to a snapshot and read back.
 pub fn control_requests(mut data: &[u8]) -> State {
     let consensus = LocalConsensus::with_state(BASE.clone());
     let control = Control::new(
@@ -123,7 +126,7 @@ fn runtime(work: impl Future<Output = ()>) {
     RUNTIME.with(|runtime| runtime.block_on(work));
 }
 
-/// `None`: the bytes are no such message.
+/// Runs one request. Returns `None` if `body` does not decode.
 async fn request(
     control: &Control,
     consensus: &Arc<LocalConsensus>,
@@ -133,24 +136,24 @@ async fn request(
     fn read<M: Message + Default + PartialEq + std::fmt::Debug>(body: &[u8]) -> Option<Request<M>> {
         let message = M::decode(body).ok()?;
         let again = M::decode(message.encode_to_vec().as_slice()).expect("just written");
-        // Numbers that are no numbers do not equal themselves.
+        // Compare the debug output, because NaN does not equal itself.
         assert_eq!(format!("{again:?}"), format!("{message:?}"));
         Some(Request::new(message))
     }
-    fn done<T>(answer: Result<Response<T>, Status>) -> Result<(), Status> {
-        answer.map(drop)
+    fn done<T>(response: Result<Response<T>, Status>) -> Result<(), Status> {
+        response.map(drop)
     }
     let state = consensus.store().state();
     let version = |meta: Option<&v1::Meta>| meta.and_then(|m| m.version).map_or(0, |v| v.index);
     Some(match kind % 18 {
         0 => {
             let request = read::<CreateServiceRequest>(body)?;
-            let asked = request.get_ref().spec.clone();
-            let answer = ControlApi::create_service(control, request).await;
-            if answer.is_ok() {
-                accepted(&asked.expect("without a spec nothing is created"));
+            let requested = request.get_ref().spec.clone();
+            let response = ControlApi::create_service(control, request).await;
+            if response.is_ok() {
+                accepted(&requested.expect("without a spec nothing is created"));
             }
-            done(answer)
+            done(response)
         }
         1 => {
             let mut request = read::<UpdateServiceRequest>(body)?;
@@ -191,7 +194,7 @@ async fn request(
     })
 }
 
-/// Whatever the border lets through, those behind it understand.
+/// Checks that later stages can parse everything that validation accepts.
 fn accepted(spec: &ServiceSpec) {
     let task = spec.task.as_ref().expect("checked");
     let container = task.container.as_ref().expect("checked");
@@ -199,7 +202,7 @@ fn accepted(spec: &ServiceSpec) {
     if let Some(placement) = &task.placement {
         for text in &placement.constraints {
             let constraint = Constraint::parse(text).expect("checked");
-            let again = Constraint::parse(constraint.as_str()).expect("what it prints is one");
+            let again = Constraint::parse(constraint.as_str()).expect("its printed form parses");
             assert_eq!(again.as_str(), constraint.as_str());
         }
         for preference in &placement.preferences {
@@ -212,16 +215,16 @@ fn accepted(spec: &ServiceSpec) {
     }
 }
 
-/// The managers decide until there is nothing left to decide, or for a few rounds.
+/// Runs the orchestrator and scheduler until they are idle, for at most eight rounds.
 fn decide(mut state: State) -> State {
-    let asked = state.services().map(|service| {
+    let requested = state.services().map(|service| {
         let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
         match mode.and_then(|mode| mode.mode.as_ref()) {
             Some(service_mode::Mode::Replicated(mode)) => mode.replicas.unwrap_or(1),
             _ => 1,
         }
     });
-    if asked.fold(0, u64::saturating_add) > REPLICAS {
+    if requested.fold(0, u64::saturating_add) > REPLICAS {
         return state;
     }
     let now = Duration::from_secs(1_000_000);
@@ -254,19 +257,19 @@ fn write(state: &mut State, scheduler: &mut Scheduler, groups: Vec<ActionGroup>)
         let index = state.index() + 1;
         let applied = state
             .apply(index, &testing::transaction(group))
-            .expect("nobody else writes");
+            .expect("there are no concurrent writes");
         *state = applied.state;
         scheduler.observe(&applied.events);
     }
 }
 
-/// What an agent on the node would be sent first.
+/// Returns the complete assignment set that the node's agent would receive.
 #[must_use]
 pub fn assignments(state: &State, node: &str) -> Vec<Assignments> {
     crate::dispatcher::complete(state, &NodeId::from(node))
 }
 
-/// A placement constraint: what it prints means the same, and `!=` is the opposite of `==`.
+/// Parses a placement constraint, and checks that its printed form is equivalent.
 pub fn constraint(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -277,7 +280,7 @@ pub fn constraint(data: &[u8]) {
     };
     match Constraint::parse(text) {
         Ok(constraint) => {
-            let again = Constraint::parse(constraint.as_str()).expect("what it prints is one");
+            let again = Constraint::parse(constraint.as_str()).expect("its printed form parses");
             assert_eq!(again, constraint);
             assert_eq!(again.matches(&node), constraint.matches(&node));
         }
@@ -288,10 +291,10 @@ pub fn constraint(data: &[u8]) {
     }
 }
 
-/// Whether the border accepts a service, and why not.
+/// Validates a service spec, and checks that later stages can parse an accepted one.
 ///
 /// # Errors
-/// The sentence that its user would read.
+/// Fails with the message that the user would see.
 pub fn check_service(spec: &ServiceSpec) -> Result<(), String> {
     let checked = validate::service_spec(spec).map_err(|error| error.to_string());
     if checked.is_ok() {
@@ -300,10 +303,10 @@ pub fn check_service(spec: &ServiceSpec) -> Result<(), String> {
     checked
 }
 
-/// A network: what the border accepts can be allocated, with addresses in it that do not collide.
+/// Validates a network spec, and checks that an accepted one yields distinct, valid addresses.
 ///
 /// # Errors
-/// The sentence that its user would read.
+/// Fails with the message that the user would see.
 pub fn check_network(spec: &NetworkSpec) -> Result<(), String> {
     validate::network_spec(spec).map_err(|error| error.to_string())?;
     let network = Network {
@@ -397,7 +400,7 @@ pub mod seeds {
         }
     }
 
-    /// For [`super::control_requests`].
+    /// Returns seeds for [`super::control_requests`].
     #[must_use]
     pub fn control_requests() -> Vec<Vec<u8>> {
         fn one(kind: u8, message: &impl Message) -> Vec<u8> {
@@ -450,7 +453,7 @@ pub mod seeds {
         seeds
     }
 
-    /// For [`super::constraint`].
+    /// Returns seeds for [`super::constraint`].
     #[must_use]
     pub fn constraint() -> Vec<Vec<u8>> {
         [

@@ -1,9 +1,9 @@
-//! Starts the leader's loops when this manager begins to lead, and stops them when it ends.
+//! Starts the leader's loops when this manager gains leadership, and stops them when it loses it.
 //!
-//! [`Leader`] watches leadership. For each term in which this manager leads,
-//! [`start_term`] starts every loop and its twin [`Term::stop`] cancels and
-//! joins them. Loops write through their [`LoopContext`] only, which puts the
-//! term into every transaction: what outlives its term is refused by apply.
+//! [`Leader`] watches leadership. For each term in which this manager leads, [`start_term`] starts
+//! every loop, and [`Term::stop`] cancels and joins them. Loops write only through their
+//! [`LoopContext`], which puts the term into every transaction, so apply rejects the writes of a
+//! loop that outlives its term.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -26,16 +26,16 @@ use tracing::Instrument;
 use crate::clock::{Clock, timestamp};
 use crate::timing::{RESPAWN, RETRY};
 
-/// No transaction of a loop changes more objects: while it is applied, nothing else is.
+/// Maximum number of objects that one transaction of a loop changes. Applying it blocks all others.
 pub const ACTIONS_MAX: usize = 2000;
-/// Transactions of one pass that are on their way at the same time.
+/// Maximum number of concurrent proposals per pass.
 const IN_FLIGHT: usize = 8;
 
-/// Actions that belong together: committed together, or one by one if they are too large for one transaction.
+/// Actions that are committed together, or one by one if they are too large for one transaction.
 pub type ActionGroup = Vec<StoreAction>;
 
-/// Something that runs while this manager leads: a name for the log, and an
-/// async function that returns soon after its context is cancelled.
+/// A loop that runs while this manager leads: a name for the log, and an async function that
+/// returns soon after its context is cancelled.
 #[derive(Clone)]
 pub struct LeaderLoop {
     name: &'static str,
@@ -43,7 +43,7 @@ pub struct LeaderLoop {
 }
 
 impl LeaderLoop {
-    /// A loop that is called once per term (again if it panics).
+    /// Creates a loop that calls `run` once per term, and again if it panics.
     pub fn new<F, R>(name: &'static str, run: R) -> Self
     where
         R: Fn(LoopContext) -> F + Send + Sync + 'static,
@@ -62,25 +62,25 @@ impl std::fmt::Debug for LeaderLoop {
     }
 }
 
-/// What a leader's loop may use.
+/// The resources available to a leader loop.
 #[derive(Clone)]
 pub struct LoopContext {
-    /// The raft group.
+    /// The Raft group.
     pub consensus: Arc<dyn Consensus>,
     /// The term in which this manager leads.
     pub term: u64,
-    /// This manager's node: the proposer.
+    /// This manager's node, recorded as the proposer.
     pub node_id: NodeId,
-    /// Time, as the loop sees it.
+    /// The loop's wall clock.
     pub clock: Clock,
     /// Cancelled when the term is over or the manager stops.
     pub cancel: CancellationToken,
 }
 
-/// A proposal of several groups, as far as it went.
+/// The outcome of proposing several groups.
 #[derive(Debug, Default)]
 pub struct Proposed {
-    /// Refused by apply (somebody was faster): decide again from a newer state.
+    /// Groups that apply rejected because of a concurrent change; decide again from a newer state.
     pub refused: Vec<ActionGroup>,
     /// Set when the outcome of some groups is not known, or there is no leader.
     pub failed: Option<ProposeError>,
@@ -96,7 +96,7 @@ impl std::fmt::Debug for LoopContext {
 }
 
 impl LoopContext {
-    /// The time since the Unix epoch.
+    /// Returns the time since the Unix epoch.
     #[must_use]
     pub fn now(&self) -> Duration {
         (self.clock)()
@@ -105,7 +105,7 @@ impl LoopContext {
     /// Commits actions as one transaction of this term. Returns the index.
     ///
     /// # Errors
-    /// As [`Consensus::propose`].
+    /// Fails if [`Consensus::propose`] does.
     pub async fn propose(&self, actions: Vec<StoreAction>) -> Result<u64, ProposeError> {
         self.consensus
             .propose(Transaction {
@@ -121,10 +121,10 @@ impl LoopContext {
             .await
     }
 
-    /// Commits groups in transactions that are as large as allowed. A group is cut only if it is too large
-    /// for one, and one that is refused does not hold up the others.
+    /// Commits groups in transactions that are as large as allowed. A group is split only if it is
+    /// too large for one transaction, and a rejected group does not block the others.
     pub async fn propose_groups(&self, mut groups: Vec<ActionGroup>) -> Proposed {
-        // Before packing, because it makes actions larger.
+        // Do this before packing, because it makes actions larger.
         let store = self.consensus.store();
         store
             .state()
@@ -150,7 +150,7 @@ impl LoopContext {
                 {
                     rejection
                 }
-                // A group has one large spec at most, and the largest that is let in fits.
+                // Unexpected: a group has at most one large spec, and the largest valid spec fits.
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {
                     tracing::error!(%error, "a decision cannot be written");
                     outcome.refused.append(&mut batch);
@@ -169,14 +169,14 @@ impl LoopContext {
                     (rejection.action as usize) < end
                 })
                 .unwrap_or(0);
-            tracing::debug!(reason = %rejection.message, "a decision came too late");
+            tracing::debug!(reason = %rejection.message, "a decision was rejected after a concurrent change");
             outcome.refused.push(batch.remove(culprit));
         }
         outcome
     }
 
-    /// Waits, after a write whose success is not known, until everything that can still be
-    /// committed is in the local state. Returns `false` when the term is over.
+    /// After a write with an unknown outcome, waits until the local state has everything that can
+    /// still be committed. Returns `false` when the term is over.
     pub async fn settle(&self, error: &ProposeError) -> bool {
         tracing::warn!(%error, "a decision could not be written; deciding again");
         if matches!(error, ProposeError::Rejected(_) | ProposeError::Stopping) {
@@ -197,7 +197,7 @@ impl LoopContext {
     }
 }
 
-/// Returns at that time, or never if there is none.
+/// Sleeps until `at`, or forever if it is `None`.
 pub(crate) async fn sleep_until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at).await,
@@ -205,45 +205,46 @@ pub(crate) async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// What happens in the store, for a loop that starts with a look at everything. One that was too slow for
-/// the store's memory is told the difference between what it knew and what there is: the more there is, the less
-/// could it afford to look at everything again.
+/// The stream of store changes for a loop that starts with a full pass. A loop that falls behind
+/// the store's history gets the difference between its last state and the newest one, because under
+/// such load it could least afford another full pass.
 #[derive(Debug)]
 pub struct Feed {
     watch: Watch,
-    /// Exactly as after all changes that were taken.
+    /// The state after the last change that was returned.
     state: Arc<State>,
 }
 
-/// Events after which a loop takes in no more before it decides.
+/// Number of events after which a batch of changes is closed.
 const DRAIN: usize = 4096;
 
-/// What a loop looks at (events, tasks, actions, each of some microseconds) before others of its thread get a
-/// turn. Sessions and requests share their threads with the loops.
-const TURN: usize = 1024;
+/// Units of work (events, tasks or actions, a few microseconds each) after which a loop yields.
+/// Sessions and requests share their threads with the loops.
+const YIELD_AFTER: usize = 1024;
 
-/// Has a loop that computes give way in time.
+/// Makes a CPU-bound loop yield to the runtime regularly.
 #[derive(Debug, Default)]
-pub(crate) struct Turn(usize);
+pub(crate) struct YieldBudget(usize);
 
-impl Turn {
-    /// So much was looked at: others get a turn if that is enough for one.
+impl YieldBudget {
+    /// Records `work` units, and yields if the budget is used up.
     pub(crate) async fn spent(&mut self, work: usize) {
         self.0 += work;
-        if self.0 >= TURN {
+        if self.0 >= YIELD_AFTER {
             self.0 = 0;
             tokio::task::yield_now().await;
         }
     }
 
-    /// Hands out events in parts, each with the state after its change, as small as a turn.
+    /// Passes events to `take` in chunks, each with the state after its change, yielding in
+    /// between.
     pub(crate) async fn each(
         &mut self,
         changes: &[Change],
         mut take: impl FnMut(&State, &[Event]),
     ) {
         for change in changes {
-            for part in change.events.chunks(TURN) {
+            for part in change.events.chunks(YIELD_AFTER) {
                 take(&change.state, part);
                 self.spent(part.len()).await;
             }
@@ -252,21 +253,21 @@ impl Turn {
 }
 
 impl Feed {
-    /// Starts with the state of now.
+    /// Starts from the current state.
     #[must_use]
     pub fn new(context: &LoopContext) -> Self {
         let (state, watch) = context.consensus.store().watch();
         Self { watch, state }
     }
 
-    /// The state after the last change that was taken.
+    /// Returns the state after the last change that [`Self::next`] returned.
     #[must_use]
     pub fn state(&self) -> &Arc<State> {
         &self.state
     }
 
-    /// Waits for a change, then takes all that are there: in order, never empty. `None` when the
-    /// store is gone. Cancel-safe.
+    /// Waits for a change, then returns all pending changes in order. Returns `None` when the store
+    /// is closed. Cancel-safe.
     pub async fn next(&mut self, context: &LoopContext) -> Option<Vec<Change>> {
         let changes = match self.watch.next().await {
             Ok(first) => self.watch.drain(first, DRAIN),
@@ -288,7 +289,7 @@ impl Feed {
     }
 }
 
-/// How many objects an action changes.
+/// Returns the number of objects that an action changes.
 pub(crate) fn weight(action: &StoreAction) -> usize {
     match &action.action {
         Some(store_action::Action::AssignTasks(decided)) => decided.assignments.len().max(1),
@@ -297,7 +298,7 @@ pub(crate) fn weight(action: &StoreAction) -> usize {
     }
 }
 
-/// Cuts groups into batches under both limits.
+/// Packs groups into batches within the limits on action count and transaction size.
 fn pack(groups: Vec<ActionGroup>) -> Vec<Vec<ActionGroup>> {
     // Room for the transaction's own fields.
     const SIZE_MAX: usize = TRANSACTION_MAX - 1024;
@@ -328,7 +329,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Begins to watch leadership. `loops` run whenever this manager leads.
+    /// Starts watching leadership. `loops` run whenever this manager leads.
     #[must_use]
     pub fn start(
         consensus: Arc<dyn Consensus>,
@@ -408,7 +409,7 @@ struct Term {
 fn start_term(context: LoopContext, loops: &[LeaderLoop]) -> Term {
     tracing::info!(
         term = context.term,
-        "this manager leads; starting the leader's loops"
+        "this manager is the leader; starting the leader's loops"
     );
     let mut set = JoinSet::new();
     for leader_loop in loops {
@@ -434,7 +435,7 @@ impl Term {
     }
 }
 
-/// Runs a loop until the term ends; one that panics or returns early starts again.
+/// Runs a loop until the term ends, restarting it if it panics or returns early.
 async fn supervise(leader_loop: LeaderLoop, context: LoopContext) {
     loop {
         let run = AssertUnwindSafe((leader_loop.run)(context.clone())).catch_unwind();

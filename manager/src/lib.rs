@@ -1,8 +1,8 @@
-//! Everything a manager decides.
+//! The swarm manager: Control API, CA, dispatcher, orchestrator and scheduler.
 //!
-//! [`Manager`] puts the parts together: the services that every manager
-//! answers from its own replica, and the loops that run on the leader. It knows the raft
-//! group as a [`Consensus`] only, and touches neither disk nor kernel.
+//! [`Manager`] assembles the parts: the gRPC services that every manager serves from its own
+//! replica, and the loops that run on the leader. It sees the Raft group only as a [`Consensus`],
+//! and touches neither disk nor kernel.
 
 pub mod adoption;
 pub mod ca;
@@ -13,11 +13,11 @@ pub mod dispatcher;
 pub mod fuzzing;
 pub mod leader;
 pub mod orchestrator;
-pub mod rehearsal;
+pub mod dry_run;
 pub mod scheduler;
 mod timing;
 #[cfg(test)]
-mod world;
+mod test_cluster;
 
 use std::sync::Arc;
 
@@ -36,25 +36,26 @@ use crate::control::Control;
 use crate::dispatcher::{Connect, Dispatcher, Liveness};
 use crate::leader::{Leader, LeaderLoop};
 
-pub use crate::dispatcher::{Hearing, Relay};
+pub use crate::dispatcher::{LeaderContact, Relay};
 
-/// A request for a certificate is small; whoever sends more has no certificate yet.
+/// Maximum size of a CA request. Requests are small, and their senders may be unauthenticated.
 const CA_MESSAGE_MAX: usize = 64 << 10;
 
-/// What a manager is made of.
+/// The configuration of a manager.
 #[derive(Clone)]
 pub struct ManagerConfig {
-    /// The raft group.
+    /// The Raft group.
     pub consensus: Arc<dyn Consensus>,
     /// This manager's node.
     pub node_id: NodeId,
-    /// Where it reads the time.
+    /// The wall clock.
     pub clock: Clock,
-    /// How it tells the leader whom it hears: what waits there would be taken for silence.
+    /// Connects to the leader for liveness reports, where any delay would look like missed
+    /// heartbeats.
     pub connect: Connect,
-    /// How it reaches other managers for all else, by a new connection each time.
+    /// Connects to other managers for all other traffic, with a new connection each time.
     pub reach: Connect,
-    /// Where it expands templates.
+    /// The threads that expand templates.
     pub threads: Threads,
 }
 
@@ -67,7 +68,7 @@ impl std::fmt::Debug for ManagerConfig {
 }
 
 impl ManagerConfig {
-    /// A manager with this identity, by the machine's clock.
+    /// Creates the configuration of a manager with this identity and the system clock.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>, identity: Arc<Identity>, threads: Threads) -> Self {
         let caller = Arc::clone(&identity);
@@ -85,7 +86,7 @@ impl ManagerConfig {
     }
 }
 
-/// A manager that runs.
+/// A running manager.
 #[derive(Debug)]
 pub struct Manager {
     routes: Routes,
@@ -96,7 +97,7 @@ pub struct Manager {
 }
 
 impl Manager {
-    /// Starts the loops. Whether this manager leads is up to the raft group.
+    /// Starts the manager's loops. The Raft group determines whether it leads.
     #[must_use]
     pub fn start(config: ManagerConfig) -> Self {
         let ManagerConfig {
@@ -149,54 +150,54 @@ impl Manager {
         }
     }
 
-    /// The services of this crate. Who may call what is decided in a layer around them
+    /// Returns this crate's gRPC services. The caller must wrap them in an authorization layer
     /// ([`swarm_identity::AuthorizeLayer`] with [`ca::admission`]).
     #[must_use]
     pub fn routes(&self) -> Routes {
         self.routes.clone()
     }
 
-    /// What takes in the reports of live nodes, to be served also where nothing waits for other work.
+    /// Returns the service that receives liveness reports, to be served also on a low-latency path.
     #[must_use]
     pub fn liveness_service(&self) -> LivenessServer<Liveness> {
         self.dispatcher.liveness_service()
     }
 
-    /// Its CA.
+    /// Returns the manager's CA.
     #[must_use]
     pub fn ca(&self) -> &CaService {
         &self.ca
     }
 
-    /// Connections to the API of nodes.
+    /// Returns the relay, which connects to the nodes' APIs.
     #[must_use]
     pub fn relay(&self) -> &Relay {
         self.dispatcher.relay()
     }
 
-    /// Whether a leader hears this manager; if not, agents are better off with another.
+    /// Subscribes to this manager's contact with the leader. Without it, agents should use another.
     #[must_use]
-    pub fn hearing(&self) -> tokio::sync::watch::Receiver<Hearing> {
-        self.dispatcher.liveness().hearing()
+    pub fn leader_contact(&self) -> tokio::sync::watch::Receiver<LeaderContact> {
+        self.dispatcher.liveness().leader_contact()
     }
 
     /// Ends watches, sessions and loops; returns once the loops have ended.
     pub async fn stop(self) {
         self.stopping.cancel();
-        // Agents first: they look for another manager while the loops end.
+        // Stop the dispatcher first, so that agents find another manager while the loops end.
         self.dispatcher.stop().await;
         self.leader.stop().await;
     }
 }
 
-/// The loops of this crate's deciding parts. Others (liveness) are pushed behind them.
+/// Returns the leader loops other than the dispatcher's.
 #[must_use]
 pub fn deciding_loops() -> Vec<LeaderLoop> {
     vec![
         LeaderLoop::new("orchestrator", orchestrator::run::run),
         LeaderLoop::new("scheduler", scheduler::run::run),
         LeaderLoop::new("roles", orchestrator::roles::run),
-        LeaderLoop::new("growth", orchestrator::growth::run),
+        LeaderLoop::new("growth", orchestrator::subnet_growth::run),
         LeaderLoop::new("autoscaler", orchestrator::autoscale::run),
         LeaderLoop::new("rebalancer", scheduler::rebalance::run),
         LeaderLoop::new("rotation", ca::rotation::run),

@@ -1,13 +1,13 @@
 //! Decides which tasks should exist.
 //!
-//! Pure: from a [`State`], a time and a source of identifiers to groups of
-//! actions. [`decide`] is the only way in, for one service: start-up, fail-over,
-//! restart, update and scaling share it, because it compares what is with what
-//! should be and remembers nothing. Touches neither clock, network nor store;
-//! never chooses nodes (the scheduler does), never advances what an agent reports.
+//! Pure: maps a [`State`], a time and a source of IDs to groups of actions. [`decide`] is the only
+//! entry point and handles one service. Start-up, failover, restarts, updates and scaling all use
+//! it, because it compares the observed with the desired state and remembers nothing. Touches
+//! neither clock, network nor store; never chooses nodes (the scheduler does), and never advances a
+//! state that an agent reports.
 //!
-//! A slot is a replica's place: a number in a replicated service, a node in a
-//! global one. [`slot`] decides for one slot, [`update`] over all slots of a service.
+//! A slot is the position of one replica: a number in a replicated service, a node in a global one.
+//! [`slot`] decides for one slot, and [`update`] across all slots of a service.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ mod dependencies;
 mod dirty;
 mod enforcer;
 mod global;
-pub(crate) mod growth;
+pub(crate) mod subnet_growth;
 mod job;
 mod moves;
 mod reaper;
@@ -31,27 +31,27 @@ mod replicated;
 mod restart;
 pub mod roles;
 pub(crate) mod run;
-pub mod silence;
+pub mod node_down;
 mod slot;
 mod update;
 pub mod view;
 
 pub(crate) use dirty::move_order;
 
-/// New tasks of one service that are made in one pass; the rest follow in the next.
+/// Maximum number of tasks created per service and pass; the rest follow in the next pass.
 const CREATE_MAX: usize = 4096;
 
-/// Makes identifiers: random ones in the leader, counted ones in tests.
+/// A generator of task IDs: random on the leader, sequential in tests.
 pub type Ids<'a> = &'a mut dyn FnMut() -> TaskId;
 
-/// What to do for a service.
+/// The orchestrator's decision for one service.
 #[derive(Debug, Default)]
 pub struct Decision {
     /// Each group is committed as a whole or not at all; groups do not depend on each other.
     pub groups: Vec<ActionGroup>,
-    /// Decide again at this time, even if nothing changes until then.
+    /// The time at which to decide again, even if nothing changes.
     pub wake_at: Option<Duration>,
-    /// Names of services that it waits for: decide again when something becomes of their tasks.
+    /// Names of services whose task changes trigger a new decision for this service.
     pub waits_for: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ impl Decision {
     }
 }
 
-/// What the service needs now. A service that is gone needs its tasks to go.
+/// Reconciles one service. If the service no longer exists, removes its tasks.
 pub fn decide(state: &State, service_id: &str, now: Duration, ids: Ids<'_>) -> Decision {
     let mut decision = Decision::default();
     if service_id.is_empty() {

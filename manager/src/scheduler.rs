@@ -1,24 +1,24 @@
 //! Chooses a node for each pending task.
 //!
-//! [`Scheduler`] mirrors what placing needs of the state: it is built once per
-//! term, then follows every change, so that a wake-up costs what has changed.
-//! [`Scheduler::decide`] returns what to write; the loop in [`run`] proposes it.
-//! Touches neither network nor clock. Never moves an assigned task.
+//! [`Scheduler`] keeps a mirror of the state that placement needs. It is built once per term and
+//! then updated from events, so the cost of a wake-up depends only on what changed.
+//! [`Scheduler::decide`] returns the actions; the loop in [`run`] proposes them. Touches neither
+//! network nor clock. Never moves an assigned task.
 
 pub mod constraint;
 mod explain;
 mod filter;
 mod generic;
-mod homes;
+mod volume_affinity;
 mod load;
-mod mirror;
+mod placement;
 pub(crate) mod rebalance;
 pub(crate) mod run;
 mod spread;
 
 pub use filter::platform_fits;
-pub(crate) use homes::Homes;
-pub use mirror::Scheduler;
+pub(crate) use volume_affinity::VolumeAffinity;
+pub use placement::Scheduler;
 pub use spread::{Spread, SpreadError};
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A whole manager on a raft group of one: what is asked of the API comes about.
+//! End-to-end tests of a whole manager on a single-member Raft group.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::{Channel, Server};
 
-struct Bench {
+struct Fixture {
     consensus: Arc<LocalConsensus>,
     manager: Manager,
     client: ControlClient<Channel>,
@@ -27,10 +27,10 @@ struct Bench {
     server: JoinHandle<()>,
 }
 
-impl Bench {
+impl Fixture {
     async fn start() -> Self {
         let consensus = LocalConsensus::new();
-        // The node is up without an agent: nobody must notice during the test.
+        // The node has no agent; the long period keeps it from being marked down.
         let mut cluster = cluster("c1");
         cluster.spec = Some(ClusterSpec {
             heartbeat_period: Some(prost_types::Duration {
@@ -119,7 +119,7 @@ impl Bench {
     }
 }
 
-/// The first task event that is what the test waits for.
+/// Waits for the first task event that satisfies `is_it`.
 async fn wait_for(
     watch: &mut Streaming<swarm_proto::v1::WatchMessage>,
     is_it: impl Fn(WatchAction, &Task) -> bool,
@@ -143,9 +143,9 @@ async fn wait_for(
 
 #[tokio::test]
 async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_removal() {
-    let mut bench = Bench::start().await;
-    let id = bench.create_service("web").await;
-    let mut watch = bench.watch_tasks(&id).await;
+    let mut fixture = Fixture::start().await;
+    let id = fixture.create_service("web").await;
+    let mut watch = fixture.watch_tasks(&id).await;
     let assigned = wait_for(&mut watch, |_, task| {
         task.status
             .as_ref()
@@ -154,7 +154,7 @@ async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_r
     .await;
     assert_eq!((assigned.node_id.as_str(), assigned.slot), ("w1", 1));
 
-    bench
+    fixture
         .consensus
         .write([report(&assigned.id, TaskState::Running, 10)])
         .expect("apply accepts");
@@ -164,7 +164,7 @@ async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_r
             .is_some_and(|s| s.state() == TaskState::Running)
     })
     .await;
-    let listed = bench
+    let listed = fixture
         .client
         .list_services(ListServicesRequest {
             with_status: true,
@@ -176,7 +176,7 @@ async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_r
     let status = listed.services[0].status.expect("it was asked for");
     assert_eq!((status.running_tasks, status.desired_tasks), (1, 1));
 
-    bench
+    fixture
         .client
         .remove_service(RemoveServiceRequest {
             r#ref: "web".to_owned(),
@@ -187,14 +187,14 @@ async fn a_service_that_is_created_gets_a_task_on_a_node_and_loses_it_with_its_r
         action == WatchAction::Remove || task.desired_state() == TaskState::Remove
     })
     .await;
-    bench.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test]
 async fn a_manager_that_stops_ends_its_watches() {
-    let mut bench = Bench::start().await;
-    let id = bench.create_service("web").await;
-    let mut watch = bench.watch_tasks(&id).await;
+    let mut fixture = Fixture::start().await;
+    let id = fixture.create_service("web").await;
+    let mut watch = fixture.watch_tasks(&id).await;
     let ended = tokio::spawn(async move {
         loop {
             match watch.message().await {
@@ -204,7 +204,7 @@ async fn a_manager_that_stops_ends_its_watches() {
             }
         }
     });
-    bench.stop().await;
+    fixture.stop().await;
     let code = ended.await.expect("the reader ends");
     assert_eq!(code, Some(tonic::Code::Unavailable));
 }

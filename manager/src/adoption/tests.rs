@@ -13,7 +13,7 @@ fn named(name: &str) -> Annotations {
     }
 }
 
-/// A node that runs the global service `web` with `image`.
+/// Returns the inventory of a node that runs the global service `web` with `image`.
 fn holdings(host: &str, revision: u64, image: &str) -> Holdings {
     let spec = TaskSpec {
         container: Some(ContainerSpec {
@@ -40,7 +40,7 @@ fn holdings(host: &str, revision: u64, image: &str) -> Holdings {
     }
 }
 
-/// h3 claims the highest revision.
+/// Returns the inventories of three nodes; h3 claims the highest revision.
 fn three(change: impl FnOnce(&mut [Holdings; 3])) -> Vec<Holdings> {
     let mut all = [("h1", 10), ("h2", 11), ("h3", 99)]
         .map(|(host, revision)| holdings(host, revision, "nginx"));
@@ -122,7 +122,7 @@ fn the_highest_revision_does_not_outvote_other_nodes() {
 }
 
 #[test]
-fn what_the_api_would_refuse_is_not_adopted() {
+fn objects_that_fail_validation_are_not_adopted() {
     let made = adopted(three(|all| {
         all[2].tasks[0].service_id = "s2".to_owned();
         all[2].tasks[0].service_annotations = Some(named("no/name").into());
@@ -158,18 +158,18 @@ fn claims_to_a_name_an_id_or_a_secret_of_others_are_reported() {
         all[2].tasks.push(copy);
     }));
     assert!(made.state.service("s1").is_some() && made.state.service("s2").is_none());
-    let said = lines(&made.disagreements).join("\n");
+    let report = lines(&made.disagreements).join("\n");
     for expected in [
         "service web from h3 is not adopted",
         "another task has its ID",
         "from h3 uses secret key",
     ] {
-        assert!(said.contains(expected), "{said}\n{:?}", made.lost);
+        assert!(report.contains(expected), "{report}\n{:?}", made.lost);
     }
 }
 
 #[test]
-fn a_node_s_own_hostname_and_labels_are_not_taken_silently() {
+fn hostname_and_label_claims_of_a_node_are_reported() {
     let made = adopted(three(|all| {
         let node = claimed(&mut all[2]);
         node.description.as_mut().unwrap().hostname = "h1".to_owned();

@@ -1,9 +1,9 @@
-//! Chooses among the versions of an object that several nodes bring. Pure.
+//! Chooses by majority among the versions of an object that several nodes submit. Pure.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// One version of an object, and the nodes that bring it.
+/// One version of an object, and the nodes that submitted it.
 pub(super) struct Variant<'a, T> {
     /// Never empty; in the order of the claims.
     pub(super) items: Vec<T>,
@@ -11,13 +11,14 @@ pub(super) struct Variant<'a, T> {
 }
 
 impl<T> Variant<'_, T> {
-    /// "h2, h3"
+    /// Formats the node names as a list: "h2, h3".
     pub(super) fn holders(&self) -> String {
         Vec::from_iter(self.nodes.iter().copied()).join(", ")
     }
 }
 
-/// Groups `(node, item)` claims into variants, the one that most nodes bring first. The order of the claims breaks ties.
+/// Groups `(node, item)` claims into variants, sorted by number of nodes, highest first. The order
+/// of the claims breaks ties.
 pub(super) fn tally<'a, T>(
     claims: impl IntoIterator<Item = (&'a str, T)>,
     is_same: impl Fn(&T, &T) -> bool,

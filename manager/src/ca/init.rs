@@ -1,6 +1,6 @@
-//! The first transaction of a cluster: what `swarm init` writes into an empty log.
+//! The first transaction of a cluster, which `swarm init` writes to an empty log.
 //!
-//! Pure but for the keys it makes.
+//! Pure, except that it generates keys.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -17,58 +17,59 @@ use swarm_proto::{ClusterId, NodeId};
 use super::roots::new_tokens;
 use crate::clock::timestamp;
 
-/// What `swarm init` decides. Addresses and pools have been checked.
+/// The parameters of `swarm init`. Addresses and pools are already validated.
 #[derive(Clone, Debug)]
 pub struct InitParams {
-    /// A new one.
+    /// The ID of the new cluster.
     pub cluster_id: ClusterId,
-    /// A new one, of the node that becomes the first manager.
+    /// The ID of the node that becomes the first manager.
     pub node_id: NodeId,
-    /// Its hostname.
+    /// The node's hostname.
     pub hostname: String,
-    /// host:port of its API.
+    /// The node's API address, as host:port.
     pub advertise_addr: String,
-    /// Its availability.
+    /// The node's availability.
     pub availability: NodeAvailability,
-    /// CIDRs that overlay subnets are cut from.
+    /// CIDRs from which overlay subnets are allocated.
     pub default_addr_pool: Vec<String>,
-    /// Prefix length of a subnet cut from the pool.
+    /// Prefix length of a subnet allocated from the pool.
     pub subnet_size: u32,
     /// UDP port of the VXLAN traffic.
     pub data_path_port: u32,
-    /// Life of nodes' certificates; `None` = the default.
+    /// Lifetime of node certificates; `None` selects the default.
     pub node_cert_expiry: Option<Duration>,
-    /// Of the agents; `None` = the default.
+    /// Interval between agent heartbeats; `None` selects the default.
     pub heartbeat_period: Option<Duration>,
-    /// With autolock.
+    /// The unlock key, if autolock is enabled.
     pub unlock_key: Option<UnlockKey>,
-    /// It takes the place of a cluster that has lost all managers, and waits for what the nodes hold.
+    /// Whether this cluster replaces one that lost all managers, and waits for the nodes'
+    /// inventories.
     pub gathering: bool,
 }
 
-/// What a new cluster starts from.
-pub struct Founding {
-    /// To be committed first. Makes the cluster and its first node, whose raft ID becomes 1.
+/// The initial transaction and credentials of a new cluster.
+pub struct Bootstrap {
+    /// The first transaction to commit. Creates the cluster and its first node, with Raft ID 1.
     pub transaction: Transaction,
     /// The first node's key, certificate and root.
     pub material: KeyMaterial,
-    /// For those who join.
+    /// The join tokens.
     pub tokens: JoinTokens,
-    /// The first node.
+    /// The ID of the first node.
     pub node_id: NodeId,
 }
 
-impl fmt::Debug for Founding {
+impl fmt::Debug for Bootstrap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Founding({})", self.node_id)
     }
 }
 
-/// A new root, tokens, cluster and first node; `now` is the time since the Unix epoch.
+/// Creates a root CA, join tokens, cluster and first node. `now` is the time since the Unix epoch.
 ///
 /// # Errors
-/// No key can be made.
-pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Founding, CaError> {
+/// Fails if a key or certificate cannot be generated.
+pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Bootstrap, CaError> {
     let clock = SystemTime::UNIX_EPOCH + now;
     let root = RootCa::create(clock)?;
     let tokens = new_tokens(&root.digest());
@@ -95,7 +96,7 @@ pub fn initial_transaction(params: &InitParams, now: Duration) -> Result<Foundin
             addr: params.advertise_addr.clone(),
         }),
     ];
-    Ok(Founding {
+    Ok(Bootstrap {
         transaction: Transaction {
             actions: actions
                 .into_iter()
@@ -152,7 +153,7 @@ fn cluster(params: &InitParams, root: &RootCa, tokens: &JoinTokens) -> Cluster {
     }
 }
 
-/// The node that makes the cluster.
+/// Builds the node object of the first manager.
 #[must_use]
 pub fn first_node(params: &InitParams) -> Node {
     Node {

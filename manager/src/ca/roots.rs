@@ -1,4 +1,4 @@
-//! The roots in the cluster object, ready to sign.
+//! Loads the root CAs from the cluster object for signing.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,7 +22,7 @@ pub(super) fn from_pem(cert: &[u8], key: &[u8]) -> Result<RootCa, CaError> {
     )
 }
 
-/// The certificate of the root that nodes trust.
+/// Returns the certificate of the root that nodes trust.
 pub(super) fn root_pem(cluster: &Cluster) -> Bytes {
     cluster
         .root_ca
@@ -31,7 +31,8 @@ pub(super) fn root_pem(cluster: &Cluster) -> Bytes {
         .unwrap_or_default()
 }
 
-/// The root that nodes trust. What it issues is also taken by those who still trust an earlier one.
+/// Returns the root that nodes trust. Through cross-certificates, nodes that still trust an earlier
+/// root also accept the certificates it issues.
 pub(crate) fn root_of(cluster: &Cluster) -> Result<RootCa, Status> {
     let root = cluster.root_ca.clone().unwrap_or_default();
     let cross = root
@@ -43,7 +44,7 @@ pub(crate) fn root_of(cluster: &Cluster) -> Result<RootCa, Status> {
         .with_cross(cross.collect()))
 }
 
-/// The root that issues the certificates of nodes: during a rotation, the next one.
+/// Returns the root that issues node certificates: during a rotation, the next root.
 pub(super) fn issuer_of(cluster: &Cluster) -> Result<RootCa, Status> {
     let Some((root, next)) = cluster
         .root_ca
@@ -62,10 +63,10 @@ pub(super) fn issuer_of(cluster: &Cluster) -> Result<RootCa, Status> {
         .with_cross(cross.collect()))
 }
 
-/// A key and a certificate for a manager that has the state, and nobody to ask.
+/// Issues a key and certificate locally, for a manager that has the state but no CA to call.
 ///
 /// # Errors
-/// The cluster's root cannot be used.
+/// Fails if the cluster's root CA is unusable.
 pub fn certify_self(
     cluster: &Cluster,
     subject: &PeerIdentity,
@@ -80,7 +81,7 @@ pub fn certify_self(
     })
 }
 
-/// New tokens for both roles.
+/// Generates join tokens for both roles.
 #[must_use]
 pub fn new_tokens(root: &RootDigest) -> JoinTokens {
     JoinTokens {

@@ -1,7 +1,8 @@
-//! A new root in two steps, in each of which every node takes every other's certificate.
+//! Rotates the root CA in two steps, during which all nodes accept each other's certificates.
 //!
-//! [`begin`]: the next root issues, and the present one vouches for it. [`finish`]: when every node has such a
-//! certificate, the next root is the only trusted one. Nodes renew after each step.
+//! After [`begin`], the next root issues certificates, cross-signed by the current root. Once every
+//! node has such a certificate, [`finish`] makes the next root the only trusted one. Nodes renew
+//! their certificates after each step.
 
 use std::time::SystemTime;
 
@@ -16,12 +17,12 @@ use crate::leader::{Feed, LoopContext};
 use crate::orchestrator::view::update;
 use crate::timing::RETRY;
 
-/// Each makes chains longer, and verifiers take six intermediates.
+/// Maximum number of former roots. Each lengthens the chains; verifiers accept six intermediates.
 const FORMER_MAX: usize = 4;
-/// Bytes of a certificate or a key that somebody brings.
+/// Maximum size in bytes of a user-supplied certificate or key.
 const PEM_MAX: usize = 8 << 10;
 
-/// The cluster with a next root. That takes the place of one that is there.
+/// Returns the cluster with a next root, which replaces that of a rotation in progress.
 pub(crate) fn begin(
     state: &State,
     cluster: &Cluster,
@@ -30,7 +31,7 @@ pub(crate) fn begin(
 ) -> Result<Cluster, Status> {
     if let Some(old) = state.node_older_than(level::OPERATIONS) {
         return Err(Status::failed_precondition(format!(
-            "node {} cannot follow a new root: upgrade its swarmd first",
+            "node {} is too old for a root CA rotation: upgrade its swarmd first",
             old.hostname
         )));
     }
@@ -50,7 +51,7 @@ pub(crate) fn begin(
     })?;
     let present = root_of(cluster)?;
     if next.digest() == present.digest() {
-        return Err(Status::already_exists("this is the swarm's root already"));
+        return Err(Status::already_exists("this certificate is already the swarm's root CA"));
     }
     let cross = present
         .cross_sign(&next, now)
@@ -65,7 +66,7 @@ pub(crate) fn begin(
     Ok(cluster)
 }
 
-/// The cluster with the next root as its own, once no node depends on the present one.
+/// Returns the cluster with the next root promoted, once no node depends on the current root.
 fn finish(state: &State) -> Option<Cluster> {
     let cluster = state.cluster()?;
     let old = cluster.root_ca.as_ref()?;

@@ -27,16 +27,16 @@ fn params() -> InitParams {
     }
 }
 
-async fn service() -> (Arc<LocalConsensus>, CaService, Founding) {
+async fn service() -> (Arc<LocalConsensus>, CaService, Bootstrap) {
     let consensus = LocalConsensus::new();
     let clock = system_clock();
-    let founding = initial_transaction(&params(), clock()).unwrap();
+    let bootstrap = initial_transaction(&params(), clock()).unwrap();
     consensus
-        .propose(founding.transaction.clone())
+        .propose(bootstrap.transaction.clone())
         .await
         .unwrap();
     let service = CaService::new(consensus.clone(), NodeId::from("m1"), clock);
-    (consensus, service, founding)
+    (consensus, service, bootstrap)
 }
 
 fn request(token: &str) -> IssueCertificateRequest {
@@ -78,9 +78,9 @@ async fn update(consensus: &LocalConsensus, object: object::Object) {
 
 #[tokio::test]
 async fn init_makes_a_cluster_with_its_first_manager() {
-    let (consensus, _, founding) = service().await;
+    let (consensus, _, bootstrap) = service().await;
     let state = consensus.store().state();
-    let node = state.node(&founding.node_id).unwrap();
+    let node = state.node(&bootstrap.node_id).unwrap();
     assert_eq!(node.role(), NodeRole::Manager);
     assert_eq!(
         node.spec.as_ref().unwrap().desired_role(),
@@ -90,8 +90,8 @@ async fn init_makes_a_cluster_with_its_first_manager() {
     assert_eq!(status.raft_id, 1);
     assert_eq!(status.addr, "10.0.0.1:2377");
     assert_eq!(state.cluster().unwrap().next_raft_id, 2);
-    let identity = Identity::new(founding.material).unwrap();
-    assert_eq!(identity.node_id(), founding.node_id);
+    let identity = Identity::new(bootstrap.material).unwrap();
+    assert_eq!(identity.node_id(), bootstrap.node_id);
     assert_eq!(identity.role(), NodeRole::Manager);
     assert_eq!(identity.cluster_id().as_str(), state.cluster().unwrap().id);
     assert_eq!(
@@ -103,7 +103,7 @@ async fn init_makes_a_cluster_with_its_first_manager() {
 #[tokio::test]
 async fn a_former_id_is_given_to_one_node_only() {
     let (consensus, clock) = (LocalConsensus::new(), system_clock());
-    let founding = initial_transaction(
+    let bootstrap = initial_transaction(
         &InitParams {
             gathering: true,
             ..params()
@@ -111,42 +111,42 @@ async fn a_former_id_is_given_to_one_node_only() {
         clock(),
     )
     .unwrap();
-    consensus.propose(founding.transaction).await.unwrap();
+    consensus.propose(bootstrap.transaction).await.unwrap();
     let (service, id) = (
         CaService::new(consensus, "m1".into(), clock),
         NodeId::random(),
     );
     for (claim, is_given) in [(1, true), (2, false), (1, true)] {
-        let asked = IssueCertificateRequest {
+        let join = IssueCertificateRequest {
             former_node_id: id.to_string(),
             claim: vec![claim; CLAIM_LEN].into(),
-            ..request(&founding.tokens.worker)
+            ..request(&bootstrap.tokens.worker)
         };
         assert_eq!(
-            service.issue_certificate(Request::new(asked)).await.is_ok(),
+            service.issue_certificate(Request::new(join)).await.is_ok(),
             is_given
         );
     }
 }
 
 #[tokio::test]
-async fn a_token_makes_a_node_of_its_role() {
-    let (consensus, service, founding) = service().await;
+async fn a_token_creates_a_node_with_its_role() {
+    let (consensus, service, bootstrap) = service().await;
     for (token, role) in [
-        (&founding.tokens.worker, NodeRole::Worker),
-        (&founding.tokens.manager, NodeRole::Manager),
+        (&bootstrap.tokens.worker, NodeRole::Worker),
+        (&bootstrap.tokens.manager, NodeRole::Manager),
     ] {
-        let answer = service
+        let response = service
             .issue_certificate(Request::new(request(token)))
             .await
             .unwrap()
             .into_inner();
-        assert_eq!(answer.role(), role);
-        let leaf = Leaf::from_chain_pem(&answer.cert_chain_pem).unwrap();
+        assert_eq!(response.role(), role);
+        let leaf = Leaf::from_chain_pem(&response.cert_chain_pem).unwrap();
         assert_eq!(leaf.identity.role, role);
-        assert_eq!(leaf.identity.node_id.as_str(), answer.node_id);
+        assert_eq!(leaf.identity.node_id.as_str(), response.node_id);
         let state = consensus.store().state();
-        let node = state.node(&answer.node_id).unwrap();
+        let node = state.node(&response.node_id).unwrap();
         assert_eq!(node.role(), role);
         assert_eq!(
             node.spec.as_ref().unwrap().availability(),
@@ -159,34 +159,34 @@ async fn a_token_makes_a_node_of_its_role() {
 
 #[tokio::test]
 async fn a_wrong_token_is_refused_and_makes_no_node() {
-    let (consensus, service, founding) = service().await;
+    let (consensus, service, bootstrap) = service().await;
     let other = new_tokens(&RootDigest::of_der(b"x"));
-    let cut = &founding.tokens.worker[..60];
+    let cut = &bootstrap.tokens.worker[..60];
     for token in ["", "SWMTKN-1-", cut, other.worker.as_str()] {
-        let refusal = service
+        let error = service
             .issue_certificate(Request::new(request(token)))
             .await
             .unwrap_err();
-        assert_eq!(refusal.code(), tonic::Code::PermissionDenied);
-        assert_eq!(refusal.message(), "invalid join token");
+        assert_eq!(error.code(), tonic::Code::PermissionDenied);
+        assert_eq!(error.message(), "invalid join token");
     }
     assert_eq!(consensus.store().state().nodes().count(), 1);
 }
 
 #[tokio::test]
-async fn a_rotated_token_is_worth_nothing() {
-    let (consensus, service, founding) = service().await;
+async fn a_rotated_token_is_rejected() {
+    let (consensus, service, bootstrap) = service().await;
     let mut cluster = cluster_of(&consensus);
     let root = cluster.root_ca.as_mut().unwrap();
     let fresh = new_tokens(&RootDigest::of_pem(&root.cert_pem).unwrap());
     root.join_tokens.as_mut().unwrap().worker = fresh.worker.clone();
     update(&consensus, object::Object::Cluster(cluster)).await;
-    let refusal = service
-        .issue_certificate(Request::new(request(&founding.tokens.worker)))
+    let error = service
+        .issue_certificate(Request::new(request(&bootstrap.tokens.worker)))
         .await
         .unwrap_err();
-    assert_eq!(refusal.message(), "invalid join token");
-    for token in [fresh.worker, founding.tokens.manager] {
+    assert_eq!(error.message(), "invalid join token");
+    for token in [fresh.worker, bootstrap.tokens.manager] {
         service
             .issue_certificate(Request::new(request(&token)))
             .await
@@ -196,78 +196,78 @@ async fn a_rotated_token_is_worth_nothing() {
 
 #[tokio::test]
 async fn a_bad_request_makes_no_node() {
-    let (consensus, service, founding) = service().await;
+    let (consensus, service, bootstrap) = service().await;
     let bad = IssueCertificateRequest {
         csr_pem: "nonsense".into(),
-        ..request(&founding.tokens.worker)
+        ..request(&bootstrap.tokens.worker)
     };
     let long = IssueCertificateRequest {
         hostname: "h".repeat(HOSTNAME_MAX + 1),
-        ..request(&founding.tokens.worker)
+        ..request(&bootstrap.tokens.worker)
     };
     for wrong in [bad, long] {
-        let refusal = service
+        let error = service
             .issue_certificate(Request::new(wrong))
             .await
             .unwrap_err();
-        assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+        assert_eq!(error.code(), tonic::Code::InvalidArgument);
     }
     assert_eq!(consensus.store().state().nodes().count(), 1);
 }
 
 #[tokio::test]
-async fn a_renewal_is_for_the_role_that_the_cluster_says() {
-    let (consensus, service, founding) = service().await;
-    let answer = service
-        .issue_certificate(Request::new(request(&founding.tokens.worker)))
+async fn a_renewal_uses_the_role_in_the_cluster_state() {
+    let (consensus, service, bootstrap) = service().await;
+    let response = service
+        .issue_certificate(Request::new(request(&bootstrap.tokens.worker)))
         .await
         .unwrap()
         .into_inner();
-    let mut node = (**consensus.store().state().node(&answer.node_id).unwrap()).clone();
+    let mut node = (**consensus.store().state().node(&response.node_id).unwrap()).clone();
     node.role = NodeRole::Manager.into();
     update(&consensus, object::Object::Node(node)).await;
     let renewed = service
-        .issue_certificate(from_peer(&answer.node_id, NodeRole::Worker))
+        .issue_certificate(from_peer(&response.node_id, NodeRole::Worker))
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(renewed.node_id, answer.node_id);
+    assert_eq!(renewed.node_id, response.node_id);
     assert_eq!(renewed.role(), NodeRole::Manager);
     assert_eq!(consensus.store().state().nodes().count(), 2);
 }
 
 #[tokio::test]
 async fn a_node_that_was_removed_is_refused_and_gets_no_renewal() {
-    let (consensus, service, founding) = service().await;
+    let (consensus, service, bootstrap) = service().await;
     let check = admission(consensus.store().clone());
-    let token = &founding.tokens.manager;
-    let answer = service.issue_certificate(Request::new(request(token)));
-    let answer = answer.await.unwrap().into_inner();
-    let leaf = Leaf::from_chain_pem(&answer.cert_chain_pem).unwrap();
+    let token = &bootstrap.tokens.manager;
+    let response = service.issue_certificate(Request::new(request(token)));
+    let response = response.await.unwrap().into_inner();
+    let leaf = Leaf::from_chain_pem(&response.cert_chain_pem).unwrap();
     assert_eq!(check(&leaf.identity), Ok(NodeRole::Manager));
-    let removal = swarm_store::testing::remove(ObjectKind::Node, &answer.node_id);
+    let removal = swarm_store::testing::remove(ObjectKind::Node, &response.node_id);
     consensus.write([removal]).unwrap();
     assert!(check(&leaf.identity).is_err());
-    let refusal = service
-        .issue_certificate(from_peer(&answer.node_id, NodeRole::Manager))
+    let error = service
+        .issue_certificate(from_peer(&response.node_id, NodeRole::Manager))
         .await
         .unwrap_err();
-    assert_eq!(refusal.code(), tonic::Code::PermissionDenied);
+    assert_eq!(error.code(), tonic::Code::PermissionDenied);
 }
 
 #[tokio::test]
 async fn a_manager_that_was_demoted_needs_a_new_certificate_to_be_one_again() {
-    let (consensus, service, founding) = service().await;
+    let (consensus, service, bootstrap) = service().await;
     let check = admission(consensus.store().clone());
-    let old = Leaf::from_chain_pem(founding.material.chain_pem.as_bytes()).unwrap();
+    let old = Leaf::from_chain_pem(bootstrap.material.chain_pem.as_bytes()).unwrap();
     assert_eq!(check(&old.identity), Ok(NodeRole::Manager));
     for role in [NodeRole::Worker, NodeRole::Manager] {
-        let mut node = (**consensus.store().state().node(&founding.node_id).unwrap()).clone();
+        let mut node = (**consensus.store().state().node(&bootstrap.node_id).unwrap()).clone();
         node.role = role.into();
         update(&consensus, object::Object::Node(node)).await;
         assert_eq!(check(&old.identity), Ok(NodeRole::Worker));
         let renewed = service
-            .issue_certificate(from_peer(&founding.node_id, NodeRole::Manager))
+            .issue_certificate(from_peer(&bootstrap.node_id, NodeRole::Manager))
             .await
             .unwrap()
             .into_inner();
@@ -277,24 +277,24 @@ async fn a_manager_that_was_demoted_needs_a_new_certificate_to_be_one_again() {
 }
 
 #[tokio::test]
-async fn without_a_leader_the_root_is_given_and_no_certificate() {
-    let (consensus, service, founding) = service().await;
+async fn without_a_leader_the_root_is_served_but_no_certificate_is_issued() {
+    let (consensus, service, bootstrap) = service().await;
     consensus.set_leadership(swarm_store::Leadership::default());
     service
         .get_root_ca(Request::new(GetRootCaRequest {}))
         .await
         .unwrap();
-    let refusal = service
-        .issue_certificate(Request::new(request(&founding.tokens.worker)))
+    let error = service
+        .issue_certificate(Request::new(request(&bootstrap.tokens.worker)))
         .await
         .unwrap_err();
-    assert_eq!(refusal.code(), tonic::Code::Unavailable);
+    assert_eq!(error.code(), tonic::Code::Unavailable);
 }
 
 #[tokio::test]
 async fn a_node_s_docker_api_gets_no_name_of_another_node() {
-    let (_, service, founding) = service().await;
-    let mut joining = request(&founding.tokens.worker);
+    let (_, service, bootstrap) = service().await;
+    let mut joining = request(&bootstrap.tokens.worker);
     joining.hostname = "h2".to_owned();
     let joined = service.issue_certificate(Request::new(joining));
     let id = joined.await.unwrap().into_inner().node_id;
@@ -309,17 +309,17 @@ async fn a_node_s_docker_api_gets_no_name_of_another_node() {
         request.extensions_mut().insert(caller.unwrap());
         service.issue_server_certificate(request).await
     };
-    let answer = ask(&["h2", "H1", "10.0.0.1", "10.0.0.2", "localhost"]).await;
-    assert_eq!(answer.unwrap().into_inner().refused, ["H1", "10.0.0.1"]);
+    let response = ask(&["h2", "H1", "10.0.0.1", "10.0.0.2", "localhost"]).await;
+    assert_eq!(response.unwrap().into_inner().refused, ["H1", "10.0.0.1"]);
     let wrong = ask(&["swarm-manager"]).await.unwrap_err();
     assert_eq!(wrong.code(), tonic::Code::InvalidArgument);
 }
 
 #[test]
-fn secrets_are_not_in_the_debug_form_of_what_init_makes() {
-    let founding = initial_transaction(&params(), system_clock()()).unwrap();
-    let text = format!("{founding:?}");
+fn the_debug_output_of_bootstrap_has_no_secrets() {
+    let bootstrap = initial_transaction(&params(), system_clock()()).unwrap();
+    let text = format!("{bootstrap:?}");
     assert!(!text.contains("PRIVATE"));
-    assert!(!text.contains(&founding.tokens.worker));
-    let _: KeyMaterial = founding.material;
+    assert!(!text.contains(&bootstrap.tokens.worker));
+    let _: KeyMaterial = bootstrap.material;
 }

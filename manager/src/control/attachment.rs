@@ -1,7 +1,7 @@
-//! Attachments: persons' own containers on the cluster's networks, asked for by the agents of their nodes.
+//! Attaches standalone containers to cluster networks, at the request of their nodes' agents.
 //!
-//! An attachment is a task without a service and without a container. So its address, its row in the network's tables and
-//! its names are those of every task, and whoever removes the network is told of it.
+//! An attachment is a task without a service or container spec. It therefore gets an address, an
+//! endpoint table row and DNS names like any task, and it blocks the removal of its network.
 
 use swarm_identity::Caller;
 use swarm_proto::id::is_id;
@@ -19,12 +19,12 @@ use tonic::{Request, Response, Status};
 use super::network::network_id;
 use super::{Control, create, error, found, remove, validate, written};
 
-/// The node that asks: it speaks for itself only.
+/// Returns the ID of the calling node. A node may act only on its own behalf.
 pub(super) fn node_of<T>(request: &Request<T>) -> Result<NodeId, Status> {
     let caller = Caller::of(request);
     let peer = caller.peer();
     peer.map(|peer| peer.node_id.clone())
-        .ok_or_else(|| Status::permission_denied("only a node attaches its containers"))
+        .ok_or_else(|| Status::permission_denied("this request requires a node's certificate"))
 }
 
 impl Control {
@@ -80,7 +80,7 @@ impl Control {
                 name: request.name,
                 ..Annotations::default()
             })),
-            // Its node has chosen itself.
+            // The task is not scheduled: it belongs to the calling node.
             status: Some(TaskStatus {
                 state: TaskState::Assigned.into(),
                 message: "attached by its node".to_owned(),
@@ -105,7 +105,7 @@ impl Control {
         };
         if attachment.node_id != *node || !is_attachment(attachment) {
             return Err(Status::permission_denied(format!(
-                "{id} is no attachment of this node"
+                "{id} is not an attachment of this node"
             )));
         }
         match self.write(vec![remove(ObjectKind::Task, id, 0)]).await {
@@ -148,7 +148,7 @@ impl Attachments for Control {
     }
 }
 
-/// Networks in one answer to a node.
+/// Number of networks per response to a node.
 const NETWORKS_PAGE: u32 = 1000;
 
 #[cfg(test)]
@@ -157,24 +157,24 @@ mod tests {
     use swarm_store::testing::{create, network, node};
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
 
     const ID: &str = "1234567890123456789012345";
 
-    fn bench() -> Bench {
-        let bench = Bench::new();
+    fn fixture() -> Fixture {
+        let fixture = Fixture::new();
         let mut open = network("net", "my-net", "10.0.9.0/24");
         open.spec = Some(NetworkSpec {
             attachable: true,
             ..open.spec.unwrap()
         });
-        bench.write([
+        fixture.write([
             create(node("n1", "192.0.2.1")),
             create(open),
             create(network("closed", "closed", "10.0.8.0/24")),
         ]);
-        bench
+        fixture
     }
 
     fn request(id: &str, network: &str, address: &str) -> AttachRequest {
@@ -188,45 +188,45 @@ mod tests {
         }
     }
 
-    async fn attach(bench: &Bench, request: AttachRequest) -> Result<String, Status> {
-        let answer = bench.control.attach(request, "n1".into()).await?;
-        let attachment = answer.attachment.unwrap();
+    async fn attach(fixture: &Fixture, request: AttachRequest) -> Result<String, Status> {
+        let response = fixture.control.attach(request, "n1".into()).await?;
+        let attachment = response.attachment.unwrap();
         assert_eq!(attachment.networks[0].aliases, ["web", "www"]);
         Ok(attachment.networks[0].addresses[0].clone())
     }
 
     #[tokio::test]
     async fn a_container_is_attached_once_and_its_address_is_free_afterwards() {
-        let bench = bench();
+        let fixture = fixture();
         let wanted = request(ID, "my-net", "10.0.9.77");
         assert_eq!(
-            attach(&bench, wanted.clone()).await.unwrap(),
+            attach(&fixture, wanted.clone()).await.unwrap(),
             "10.0.9.77/24"
         );
-        // The answer was lost, and it asks again.
+        // The agent retries after a lost response.
         assert_eq!(
-            attach(&bench, wanted.clone()).await.unwrap(),
+            attach(&fixture, wanted.clone()).await.unwrap(),
             "10.0.9.77/24"
         );
         let other = ID.replace('1', "2");
-        let refused = attach(&bench, request(&other, "my-net", "10.0.9.77")).await;
+        let refused = attach(&fixture, request(&other, "my-net", "10.0.9.77")).await;
         assert_eq!(
             refused.unwrap_err().message(),
             "address 10.0.9.77 of network my-net is in use"
         );
-        let stranger = bench.control.detach(ID, "n2".into()).await;
+        let stranger = fixture.control.detach(ID, "n2".into()).await;
         assert_eq!(stranger.unwrap_err().code(), Code::PermissionDenied);
         for _ in 0..2 {
-            bench.control.detach(ID, "n1".into()).await.unwrap();
+            fixture.control.detach(ID, "n1".into()).await.unwrap();
         }
-        attach(&bench, wanted).await.unwrap();
+        attach(&fixture, wanted).await.unwrap();
     }
 
     #[tokio::test]
-    async fn what_is_not_attachable_or_not_there_is_refused() {
-        let bench = bench();
-        let before = bench.objects();
-        for (network, address, said) in [
+    async fn invalid_networks_and_addresses_are_rejected() {
+        let fixture = fixture();
+        let before = fixture.objects();
+        for (network, address, expected) in [
             ("closed", "", "network closed not manually attachable"),
             ("nowhere", "", "network nowhere not found"),
             (
@@ -235,9 +235,9 @@ mod tests {
                 "address 10.1.1.1 is in no subnet of network my-net",
             ),
         ] {
-            let refused = attach(&bench, request(ID, network, address)).await;
-            assert_eq!(refused.unwrap_err().message(), said);
+            let refused = attach(&fixture, request(ID, network, address)).await;
+            assert_eq!(refused.unwrap_err().message(), expected);
         }
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
     }
 }

@@ -1,6 +1,7 @@
-//! People's certificates for Docker's API over TLS.
+//! Users' client certificates for Docker's API over TLS.
 //!
-//! The cluster keeps whom it lets in, not whom it refuses: a node that knows of nobody refuses everybody.
+//! The cluster stores an allow list, not a revocation list, so a node without the list rejects
+//! every client.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,14 +17,14 @@ use super::{Control, cluster, error, update, validate};
 use crate::ca::root_of;
 use crate::clock::{span, timestamp};
 
-/// Unless somebody asks for another life.
+/// Default lifetime of a certificate.
 const LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
 const LIFE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Certificates of one cluster. Every node is told of all.
+/// Maximum number of certificates per cluster. Every node receives the whole list.
 const CERTIFICATES_MAX: usize = 1000;
 const NAME_MAX: usize = 64;
 
-/// Whose certificate it is, as people write it.
+/// Validates the user name of a certificate.
 fn check_name(name: &str) -> Result<(), Status> {
     let taken = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -57,7 +58,7 @@ impl Control {
         let old = cluster::of(&state)?;
         let now = (self.clock)();
         let mut new = Cluster::clone(old);
-        // What has expired is refused anyway.
+        // Drop expired certificates, which are rejected anyway.
         new.client_certificates.retain(|known| {
             let end = known.expires_at.unwrap_or_default().seconds;
             u64::try_from(end).is_ok_and(|end| end > now.as_secs())
@@ -68,7 +69,7 @@ impl Control {
             .any(|known| known.name == name)
         {
             return Err(Status::already_exists(format!(
-                "a certificate of {name} exists already: revoke it first, or choose another name"
+                "a certificate for {name} already exists: revoke it first, or choose another name"
             )));
         }
         if new.client_certificates.len() >= CERTIFICATES_MAX {
@@ -115,7 +116,7 @@ impl Control {
             .retain(|known| known.name != request.name);
         if new.client_certificates.len() == known {
             return Err(Status::not_found(format!(
-                "there is no certificate of {}: `swarm cert ls` lists them",
+                "there is no certificate for {}: `swarm cert ls` lists them",
                 request.name
             )));
         }
@@ -134,7 +135,7 @@ mod tests {
     use swarm_store::Consensus as _;
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
 
     fn of(name: &str) -> CreateClientCertificateRequest {
@@ -147,8 +148,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_is_listed_until_it_is_revoked() {
-        let bench = Bench::new();
-        let control = &bench.control;
+        let fixture = Fixture::new();
+        let control = &fixture.control;
         let made = control
             .create_client_certificate(of("alice"))
             .await
@@ -158,8 +159,8 @@ mod tests {
         assert_eq!(listed, [made.certificate.unwrap()]);
         let again = control.create_client_certificate(of("alice")).await;
         assert_eq!(again.unwrap_err().code(), Code::AlreadyExists);
-        // The key is with alice only.
-        let state = bench.consensus.store().state();
+        // The cluster does not store the private key.
+        let state = fixture.consensus.store().state();
         let kept = format!("{:?}", state.cluster().unwrap().client_certificates);
         assert!(!kept.contains("PRIVATE"));
         let revoke = || RevokeClientCertificateRequest {
@@ -173,10 +174,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_and_lives_that_make_no_sense_are_refused() {
-        let bench = Bench::new();
+    async fn invalid_names_and_lifetimes_are_rejected() {
+        let fixture = Fixture::new();
         for name in ["", "a b", "../x", "-a", &"a".repeat(65)] {
-            let refused = bench.control.create_client_certificate(of(name)).await;
+            let refused = fixture.control.create_client_certificate(of(name)).await;
             assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument, "{name}");
         }
         let short = CreateClientCertificateRequest {
@@ -186,7 +187,7 @@ mod tests {
             }),
             ..of("bob")
         };
-        let refused = bench.control.create_client_certificate(short).await;
+        let refused = fixture.control.create_client_certificate(short).await;
         assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
     }
 }

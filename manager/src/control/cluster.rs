@@ -1,4 +1,4 @@
-//! The cluster's own object, its keys and its join tokens.
+//! Requests for the cluster object, its keys and its join tokens.
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -15,7 +15,7 @@ use tonic::Status;
 use super::{Control, error, expecting, redact, update, validate};
 use crate::ca::rotation;
 
-/// The cluster object. Every manager that serves this API has one.
+/// Returns the cluster object, which exists once the cluster is initialized.
 pub(super) fn of(state: &State) -> Result<&Arc<Cluster>, Status> {
     state
         .cluster()
@@ -59,7 +59,7 @@ impl Control {
         self.write_cluster(new).await
     }
 
-    /// Writes the cluster, and returns it as callers may see it.
+    /// Writes the cluster object, and returns it redacted.
     async fn write_cluster(&self, new: Cluster) -> Result<Cluster, Status> {
         let state = self
             .write(vec![update(object::Object::Cluster(new))])
@@ -172,14 +172,14 @@ mod tests {
     use swarm_store::Consensus as _;
     use tonic::Code;
 
-    use super::super::testing::{Bench, cluster};
+    use super::super::testing::{Fixture, cluster};
     use super::*;
 
     #[tokio::test]
     async fn a_rotation_changes_one_token_and_keeps_the_digest() {
-        let bench = Bench::new();
-        let old = bench.control.get_join_tokens().await.unwrap();
-        let new = bench
+        let fixture = Fixture::new();
+        let old = fixture.control.get_join_tokens().await.unwrap();
+        let new = fixture
             .control
             .rotate_join_token(RotateJoinTokenRequest {
                 role: NodeRole::Worker.into(),
@@ -190,19 +190,19 @@ mod tests {
         assert_ne!(new.worker, old.worker);
         let digest = |token: &str| token.parse::<JoinToken>().unwrap().digest().to_owned();
         assert_eq!(digest(&new.worker), digest(&old.worker));
-        assert_eq!(bench.control.get_join_tokens().await.unwrap(), new);
+        assert_eq!(fixture.control.get_join_tokens().await.unwrap(), new);
     }
 
     #[tokio::test]
-    async fn an_update_keeps_what_is_not_the_spec_and_needs_the_version() {
-        let bench = Bench::new();
+    async fn an_update_changes_only_the_spec_and_needs_the_version() {
+        let fixture = Fixture::new();
         let spec = ClusterSpec {
             task_history_limit: Some(2),
             ..Default::default()
         };
-        let found = bench.control.get_cluster().await.unwrap();
+        let found = fixture.control.get_cluster().await.unwrap();
         let version = found.meta.unwrap().version.unwrap().index;
-        let updated = bench
+        let updated = fixture
             .control
             .update_cluster(UpdateClusterRequest {
                 version,
@@ -211,9 +211,9 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(updated.spec, Some(spec.clone()));
-        let tokens = bench.control.get_join_tokens().await.unwrap();
+        let tokens = fixture.control.get_join_tokens().await.unwrap();
         assert!(tokens.worker.starts_with("SWMTKN-1-"));
-        let stale = bench
+        let stale = fixture
             .control
             .update_cluster(UpdateClusterRequest {
                 version,
@@ -227,12 +227,12 @@ mod tests {
 
     #[tokio::test]
     async fn the_cluster_is_shown_without_its_key_and_tokens() {
-        let bench = Bench::new();
-        let found = bench.control.get_cluster().await.unwrap();
+        let fixture = Fixture::new();
+        let found = fixture.control.get_cluster().await.unwrap();
         let root: v1::RootCa = found.root_ca.unwrap();
         assert!(root.key_pem.is_empty() && root.join_tokens.is_none());
         assert!(!root.cert_pem.is_empty());
-        let stored = bench.consensus.store().state();
+        let stored = fixture.consensus.store().state();
         let stored = stored.cluster().unwrap().root_ca.clone().unwrap();
         let (cert, key) = (
             std::str::from_utf8(&stored.cert_pem).unwrap().to_owned(),

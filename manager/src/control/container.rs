@@ -1,4 +1,5 @@
-//! Containers that were made for the whole cluster: where each is, and its name. The containers are their nodes'.
+//! Records the name and node of containers created through the cluster-wide Docker API. The
+//! containers themselves are managed by their nodes.
 
 use prost::Message as _;
 use swarm_proto::id::random_id;
@@ -13,7 +14,7 @@ use tonic::Status;
 use super::page::Page;
 use super::{Control, bounded, create, remove, update, written};
 
-/// Encoded bytes of one: names and labels that people give, which every manager keeps in memory.
+/// Maximum encoded size of a record. Every manager keeps its user-supplied fields in memory.
 const BYTES_MAX: usize = 64 << 10;
 
 impl Control {
@@ -80,7 +81,7 @@ fn checked(given: Option<ClusterContainer>) -> Result<ClusterContainer, Status> 
     let size = given.encoded_len();
     if size > BYTES_MAX {
         return Err(Status::invalid_argument(format!(
-            "name, command and labels of the container have {size} bytes, where {BYTES_MAX} are allowed"
+            "name, command and labels of the container have {size} bytes, more than the limit of {BYTES_MAX}"
         )));
     }
     Ok(given)
@@ -91,7 +92,7 @@ mod tests {
     use swarm_store::testing::{create, node};
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
 
     fn container(name: &str) -> ClusterContainer {
@@ -102,18 +103,18 @@ mod tests {
         }
     }
 
-    async fn made(bench: &Bench, container: ClusterContainer) -> Result<ClusterContainer, Status> {
+    async fn made(fixture: &Fixture, container: ClusterContainer) -> Result<ClusterContainer, Status> {
         let container = Some(container);
         let request = CreateClusterContainerRequest { container };
-        bench.control.create_cluster_container(request).await
+        fixture.control.create_cluster_container(request).await
     }
 
     #[tokio::test]
-    async fn a_container_is_made_renamed_listed_and_removed() {
-        let bench = Bench::new();
-        bench.write([create(node("n1", "192.0.2.1"))]);
-        let web = made(&bench, container("web")).await.unwrap();
-        let taken = made(&bench, container("web")).await.unwrap_err();
+    async fn a_container_is_created_renamed_listed_and_removed() {
+        let fixture = Fixture::new();
+        fixture.write([create(node("n1", "192.0.2.1"))]);
+        let web = made(&fixture, container("web")).await.unwrap();
+        let taken = made(&fixture, container("web")).await.unwrap_err();
         assert_eq!(taken.code(), Code::AlreadyExists);
         let request = UpdateClusterContainerRequest {
             container: Some(ClusterContainer {
@@ -121,14 +122,14 @@ mod tests {
                 ..web.clone()
             }),
         };
-        let renamed = (bench
+        let renamed = (fixture
             .control
             .update_cluster_container(request.clone())
             .await)
             .unwrap();
-        let stale = bench.control.update_cluster_container(request).await;
+        let stale = fixture.control.update_cluster_container(request).await;
         assert_eq!(stale.unwrap_err().code(), Code::Aborted);
-        let all = (bench.control)
+        let all = (fixture.control)
             .list_cluster_containers(ListClusterContainersRequest::default())
             .await;
         assert_eq!(all.unwrap().cluster_containers, [renamed]);
@@ -136,27 +137,27 @@ mod tests {
             id: web.id,
             version: 0,
         };
-        bench
+        fixture
             .control
             .remove_cluster_container(request)
             .await
             .unwrap();
-        made(&bench, container("api")).await.unwrap();
+        made(&fixture, container("api")).await.unwrap();
     }
 
     #[tokio::test]
-    async fn names_are_dockers_and_sizes_have_a_bound() {
-        let bench = Bench::new();
-        bench.write([create(node("n1", "192.0.2.1"))]);
-        let before = bench.objects();
+    async fn invalid_names_and_oversized_records_are_rejected() {
+        let fixture = Fixture::new();
+        fixture.write([create(node("n1", "192.0.2.1"))]);
+        let before = fixture.objects();
         let large = ClusterContainer {
             command: "x".repeat(BYTES_MAX),
             ..container("web")
         };
         for wrong in [container("a/b"), container("x"), container(""), large] {
-            let refused = made(&bench, wrong).await.unwrap_err();
+            let refused = made(&fixture, wrong).await.unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
         }
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
     }
 }

@@ -1,4 +1,4 @@
-//! From what went wrong inside to the gRPC status that control.proto promises.
+//! Maps internal errors to the gRPC status codes that control.proto specifies.
 
 use swarm_proto::v1::rejection::Code;
 use swarm_store::ResolveError;
@@ -10,7 +10,7 @@ use super::validate::Invalid;
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
      Make sure more than half of the managers are online.";
 
-/// A write that was refused or whose outcome is not known.
+/// Maps a write that was rejected or whose outcome is unknown.
 pub(super) fn propose(error: ProposeError) -> Status {
     let rejection = match error {
         ProposeError::Rejected(rejection) => rejection,
@@ -40,7 +40,7 @@ pub(super) fn out_of_sequence() -> Status {
     Status::aborted("update out of sequence")
 }
 
-/// A linearizable read that could not be done.
+/// Maps a failed linearizable read.
 pub(super) fn read(error: ReadError) -> Status {
     match error {
         ReadError::NoLeader(reason) => no_leader(&reason),
@@ -52,7 +52,7 @@ fn no_leader(reason: &str) -> Status {
     Status::unavailable(format!("{NO_LEADER} ({reason})"))
 }
 
-/// A reference that names no object, or several.
+/// Maps a reference that matches no object, or several.
 pub(super) fn resolve(error: ResolveError) -> Status {
     match error {
         ResolveError::NotFound { .. } => Status::not_found(error.to_string()),
@@ -60,7 +60,7 @@ pub(super) fn resolve(error: ResolveError) -> Status {
     }
 }
 
-/// A request that is refused at the border.
+/// Maps a validation error.
 pub(super) fn invalid(error: Invalid) -> Status {
     match error {
         Invalid::Argument(message) => Status::invalid_argument(message),
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_of_apply_have_the_promised_codes() {
+    fn rejections_map_to_the_documented_status_codes() {
         for (code, expected) in [
             (Code::OutOfSequence, Grpc::Aborted),
             (Code::NotFound, Grpc::NotFound),

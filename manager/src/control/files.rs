@@ -1,4 +1,4 @@
-//! Secrets and configs: files that services have in their containers.
+//! Requests for secrets and configs, the files that services mount in their containers.
 
 use swarm_proto::id::random_id;
 use swarm_proto::v1::{
@@ -17,7 +17,7 @@ use super::{
     written,
 };
 
-/// An update is tried again so often when somebody changes one of the services at the same time.
+/// Maximum attempts of an update that conflicts with concurrent changes to the services.
 const ATTEMPTS: usize = 10;
 
 fn spec_of(given: Option<FileSpec>, kind: ObjectKind) -> Result<FileSpec, Status> {
@@ -26,7 +26,7 @@ fn spec_of(given: Option<FileSpec>, kind: ObjectKind) -> Result<FileSpec, Status
     })
 }
 
-/// The spec with new labels, and with new data if there are any.
+/// Returns the old spec with the new labels, and with the new data if any is given.
 fn changed(old: Option<FileSpec>, given: &FileSpec) -> FileSpec {
     let mut spec = old.unwrap_or_default();
     let labels = given.annotations.clone().unwrap_or_default().labels;
@@ -38,7 +38,8 @@ fn changed(old: Option<FileSpec>, given: &FileSpec) -> FileSpec {
     spec
 }
 
-/// Whether new data of a file replace the service's tasks. A job's next run has them anyway, and nobody has asked for one.
+/// Whether new data in the file replaces the service's tasks. Jobs are exempt: their next run reads
+/// the new data, and an update must not start a run.
 pub(super) fn is_replaced(spec: Option<&ServiceSpec>, kind: ObjectKind, id: &str) -> bool {
     uses(spec, kind, id) && spec.is_some_and(|spec| !spec.is_job())
 }
@@ -119,7 +120,8 @@ macro_rules! verbs {
                         id: id.clone(),
                     }))];
                     if has_new_data && request.labels_only {
-                        // First, or anybody could guess at another's secret.
+                        // Check rights first, or the error would confirm a guess at another user's
+                        // secret.
                         self.check_rights(&state, &actions)?;
                         return Err(Status::invalid_argument("only updates to Labels are allowed"));
                     }
@@ -165,7 +167,7 @@ verbs! {
 mod tests {
     use swarm_proto::v1::{Annotations, FileReference, Service};
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn spec(name: &str, data: &str) -> FileSpec {
@@ -180,7 +182,7 @@ mod tests {
     }
 
     async fn with_files(
-        bench: &Bench,
+        fixture: &Fixture,
         name: &str,
         secrets: &[(&str, &str)],
     ) -> Result<Service, Status> {
@@ -193,29 +195,29 @@ mod tests {
                 ..FileReference::default()
             })
             .collect();
-        bench.create_service(spec).await
+        fixture.create_service(spec).await
     }
 
-    async fn made(bench: &Bench, name: &str, data: &str) -> Result<Secret, Status> {
+    async fn made(fixture: &Fixture, name: &str, data: &str) -> Result<Secret, Status> {
         let spec = Some(spec(name, data));
-        bench
+        fixture
             .control
             .create_secret(CreateFileRequest { spec })
             .await
     }
 
     #[tokio::test]
-    async fn new_data_replaces_the_tasks_of_those_who_use_it_and_makes_no_version() {
-        let bench = Bench::new();
-        let secret = made(&bench, "password", "hunter2").await.unwrap();
+    async fn new_data_replaces_the_tasks_that_use_it_without_a_new_revision() {
+        let fixture = Fixture::new();
+        let secret = made(&fixture, "password", "hunter2").await.unwrap();
         assert!(
             secret.spec.as_ref().unwrap().data.is_empty(),
-            "nobody reads it back"
+            "the data is never returned"
         );
-        let web = with_files(&bench, "web", &[("password", "")])
+        let web = with_files(&fixture, "web", &[("password", "")])
             .await
             .unwrap();
-        let api = with_files(&bench, "api", &[]).await.unwrap();
+        let api = with_files(&fixture, "api", &[]).await.unwrap();
         let file = &web
             .spec
             .as_ref()
@@ -238,18 +240,18 @@ mod tests {
             spec: Some(spec("", data)),
             labels_only: false,
         };
-        let stale = bench
+        let stale = fixture
             .control
             .update_secret(request("x", 1))
             .await
             .unwrap_err();
         assert_eq!(stale.code(), Code::Aborted);
-        bench
+        fixture
             .control
             .update_secret(request("hunter3", secret.version()))
             .await
             .unwrap();
-        let state = bench.control.consensus.store().state();
+        let state = fixture.control.consensus.store().state();
         let held = state.file(ObjectKind::Secret, &secret.id).unwrap();
         assert_eq!((held.name(), &held.data[..]), ("password", &b"hunter3"[..]));
         let task = |id: &str| {
@@ -268,9 +270,9 @@ mod tests {
         };
         assert_eq!(task(&web.id), (1, web.revision));
         assert_eq!(task(&api.id), (0, api.revision));
-        // Labels alone replace nothing.
-        bench.control.update_secret(request("", 0)).await.unwrap();
-        let state = bench.control.consensus.store().state();
+        // Changing only the labels replaces no tasks.
+        fixture.control.update_secret(request("", 0)).await.unwrap();
+        let state = fixture.control.consensus.store().state();
         assert_eq!(
             state
                 .service(&web.id)
@@ -287,9 +289,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_wrong_with_a_secret_is_said() {
-        let bench = Bench::new();
-        for (name, data, said) in [
+    async fn invalid_secrets_are_rejected_with_the_reason() {
+        let fixture = Fixture::new();
+        for (name, data, expected) in [
             ("", "x", "name must be provided"),
             ("-a", "x", "invalid name"),
             (
@@ -298,20 +300,20 @@ mod tests {
                 "secret data must be larger than 0 and less than 512000 bytes",
             ),
         ] {
-            let refused = made(&bench, name, data).await.unwrap_err();
-            assert!(refused.message().contains(said), "{refused}");
+            let refused = made(&fixture, name, data).await.unwrap_err();
+            assert!(refused.message().contains(expected), "{refused}");
         }
-        made(&bench, "a", "x").await.unwrap();
-        made(&bench, "b", "x").await.unwrap();
-        for (files, said) in [
+        made(&fixture, "a", "x").await.unwrap();
+        made(&fixture, "b", "x").await.unwrap();
+        for (files, expected) in [
             (vec![("missing", "")], "secret missing not found"),
             (
                 vec![("a", "x"), ("b", "/run/secrets/x")],
                 "have a conflicting target",
             ),
         ] {
-            let refused = with_files(&bench, "web", &files).await.unwrap_err();
-            assert!(refused.message().contains(said), "{refused}");
+            let refused = with_files(&fixture, "web", &files).await.unwrap_err();
+            assert!(refused.message().contains(expected), "{refused}");
         }
     }
 }

@@ -1,20 +1,20 @@
-//! Filters of lists: values of one field are alternatives, fields are all required.
+//! List filters. The values of one field are combined with OR, and the fields with AND.
 
 use std::collections::BTreeMap;
 
 use swarm_proto::v1::Filters;
 
-/// How names are compared.
+/// The way a name filter matches.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NameMatch {
     Prefix,
     Substring,
 }
 
-/// Most values of one filter: each is compared with each object.
+/// Maximum number of values per filter. Each value is compared with each object.
 const VALUES_MAX: usize = 1000;
 
-/// Refuses filters that would take a manager's time.
+/// Rejects filters with too many values. `others` gives the name and size of additional filters.
 pub(super) fn check(
     filters: Option<&Filters>,
     others: &[(&str, usize)],
@@ -32,7 +32,7 @@ pub(super) fn check(
     {
         None => Ok(()),
         Some((name, number)) => Err(tonic::Status::invalid_argument(format!(
-            "{number} values of filter {name} are more than {VALUES_MAX}"
+            "filter {name} has {number} values, more than {VALUES_MAX}"
         ))),
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn passes(
         && has_labels(&filters.labels, labels)
 }
 
-/// Whether the labels contain all that are wanted, each "key" or "key=value".
+/// Whether `labels` satisfies every entry of `wanted`, each "key" or "key=value".
 pub(super) fn has_labels(wanted: &[String], labels: Option<&BTreeMap<String, String>>) -> bool {
     wanted.iter().all(|wanted| {
         labels.is_some_and(|labels| match wanted.split_once('=') {

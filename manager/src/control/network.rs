@@ -1,4 +1,4 @@
-//! Networks of the cluster, and who is on them.
+//! Requests for cluster networks and the services and tasks attached to them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -117,7 +117,7 @@ impl Control {
     ) -> Result<Network, Status> {
         let state = self.state().await?;
         let id = network_id(&state, &request.r#ref)?;
-        check_nodes_follow(&state)?;
+        check_node_levels(&state)?;
         let new = changed(
             found(state.network(&id), "network", &id)?,
             request,
@@ -141,7 +141,7 @@ impl Control {
     }
 }
 
-/// A network that is not there yet.
+/// Validates the spec and builds a new network.
 pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, Status> {
     if let Some(rules) = spec.driver_opts.remove(option::ALLOW) {
         let rules = rules
@@ -160,7 +160,7 @@ pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, 
     }
     if let (Driver::Macvlan, Some(ipam)) = (spec.kind(), &mut spec.ipam) {
         for pool in &mut ipam.configs {
-            spare_nodes(state, pool);
+            reserve_node_addresses(state, pool);
         }
     }
     Ok(Network {
@@ -171,11 +171,11 @@ pub(super) fn creation(state: &State, mut spec: NetworkSpec) -> Result<Network, 
     })
 }
 
-/// Prefix of the names of those auxiliary addresses that belong to nodes.
+/// Name prefix of the auxiliary addresses that belong to nodes.
 pub(super) const OF_NODE: &str = "node:";
 
-/// Keeps containers from the addresses that nodes have on the link of a macvlan network.
-fn spare_nodes(state: &State, pool: &mut IpamPool) {
+/// Reserves the nodes' own addresses in a macvlan pool, so that no container gets one.
+fn reserve_node_addresses(state: &State, pool: &mut IpamPool) {
     let Ok(subnet) = pool.subnet.parse::<IpNet>() else {
         return;
     };
@@ -194,19 +194,19 @@ fn spare_nodes(state: &State, pool: &mut IpamPool) {
     }
 }
 
-/// Refuses to change a network while some node would not do as it says.
-pub(super) fn check_nodes_follow(state: &State) -> Result<(), Status> {
+/// Rejects network updates while any node is too old to apply them.
+pub(super) fn check_node_levels(state: &State) -> Result<(), Status> {
     state
         .node_older_than(level::NETWORKS)
         .map_or(Ok(()), |old| {
             Err(Status::failed_precondition(format!(
-                "node {} could not follow a change of a network: upgrade its swarmd first",
+                "node {} is too old to apply network updates: upgrade its swarmd first",
                 old.hostname
             )))
         })
 }
 
-/// The network as the request wants it. `index` is that of the state.
+/// Applies the request to the network. `index` is the index of the current state.
 fn changed(
     mut network: Network,
     request: UpdateNetworkRequest,
@@ -254,12 +254,12 @@ fn changed(
     for pool in request.subnets_add {
         if spec.ingress {
             return refused(
-                "leads to published ports, and cannot grow: remove it and make a larger one with --ingress",
+                "is the ingress network and cannot grow: remove it and create a larger one with --ingress",
             );
         } else if pool != IpamPool::default() {
             validate::pools(spec, std::slice::from_ref(&pool)).map_err(error::invalid)?;
         } else if spec.no_ipv4 || spec.kind() == Driver::Macvlan {
-            return refused("takes no subnet from the cluster's pool: name one");
+            return refused("cannot take a subnet from the cluster's pool: specify the subnet");
         }
         network.subnets.push(SubnetState {
             pool: Some(pool),
@@ -276,7 +276,7 @@ pub(super) fn network_id(state: &State, reference: &str) -> Result<String, Statu
 }
 
 fn listed(network: &Network, request: &ListNetworksRequest) -> bool {
-    // For people it is gone; who asks by its ID is told of the tasks that it waits for.
+    // A network that is being removed is not listed. Inspecting it by ID shows the remaining tasks.
     if network.removing {
         return false;
     }
@@ -338,7 +338,7 @@ fn on_network(
     }
 }
 
-/// The nodes that hold the network, because a task on it is theirs.
+/// Returns the nodes that have a task on the network.
 fn peers(state: &State, network_id: &str) -> Vec<NetworkPeer> {
     let nodes: BTreeMap<&str, &Arc<Node>> = state
         .tasks_on_network(network_id)
@@ -373,7 +373,7 @@ mod tests {
     use swarm_store::testing::{self, create};
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
     use swarm_proto::network::option::MTU;
 
@@ -397,26 +397,26 @@ mod tests {
         }
     }
 
-    async fn make(bench: &Bench, spec: NetworkSpec) -> Result<Network, Status> {
-        bench
+    async fn make(fixture: &Fixture, spec: NetworkSpec) -> Result<Network, Status> {
+        fixture
             .control
             .create_network(CreateNetworkRequest { spec: Some(spec) })
             .await
     }
 
-    async fn refused(bench: &Bench, spec: NetworkSpec, code: Code, message: &str) {
-        let before = bench.objects();
-        let status = make(bench, spec).await.unwrap_err();
+    async fn refused(fixture: &Fixture, spec: NetworkSpec, code: Code, message: &str) {
+        let before = fixture.objects();
+        let status = make(fixture, spec).await.unwrap_err();
         assert_eq!((status.code(), status.message()), (code, message));
-        assert_eq!(bench.objects(), before, "something is half-made");
+        assert_eq!(fixture.objects(), before, "a rejected request changed the state");
     }
 
     #[tokio::test]
     async fn a_network_gets_its_driver_and_mtu() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let mut wanted = spec("net", &["10.50.1.0/24"]);
         wanted.driver_opts.insert(MTU.to_owned(), "1400".to_owned());
-        let network = make(&bench, wanted).await.unwrap();
+        let network = make(&fixture, wanted).await.unwrap();
         assert_eq!(network.mtu, 1400);
         assert_eq!(network.spec.as_ref().unwrap().driver, "overlay");
         assert_eq!(
@@ -426,16 +426,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_wrong_with_a_network_is_said_and_nothing_is_made() {
-        let bench = Bench::new();
-        let taken = make(&bench, spec("taken", &["10.50.0.0/24"]))
+    async fn an_invalid_network_is_rejected_with_the_reason_and_not_created() {
+        let fixture = Fixture::new();
+        let taken = make(&fixture, spec("taken", &["10.50.0.0/24"]))
             .await
             .unwrap();
         let cidr = "invalid subnet foo: invalid CIDR block notation";
-        refused(&bench, spec("n", &["foo"]), Code::InvalidArgument, cidr).await;
+        refused(&fixture, spec("n", &["foo"]), Code::InvalidArgument, cidr).await;
         let bits = "invalid subnet 10.50.1.5/24: it should be 10.50.1.0/24";
         refused(
-            &bench,
+            &fixture,
             spec("n", &["10.50.1.5/24"]),
             Code::InvalidArgument,
             bits,
@@ -443,12 +443,12 @@ mod tests {
         .await;
         let two = "multiple overlapping subnet configuration is not supported";
         let both = spec("n", &["10.60.0.0/16", "10.60.1.0/24"]);
-        refused(&bench, both, Code::InvalidArgument, two).await;
+        refused(&fixture, both, Code::InvalidArgument, two).await;
         let name = "network with name taken already exists";
-        refused(&bench, spec("taken", &[]), Code::AlreadyExists, name).await;
+        refused(&fixture, spec("taken", &[]), Code::AlreadyExists, name).await;
 
-        let before = bench.objects();
-        let overlap = make(&bench, spec("n", &["10.50.0.128/25"]))
+        let before = fixture.objects();
+        let overlap = make(&fixture, spec("n", &["10.50.0.128/25"]))
             .await
             .unwrap_err();
         assert_eq!(overlap.code(), Code::FailedPrecondition);
@@ -457,25 +457,25 @@ mod tests {
             "{}",
             overlap.message()
         );
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
     }
 
     #[tokio::test]
     async fn a_network_in_use_is_not_removed_and_its_user_is_named() {
-        let bench = Bench::new();
-        let network = make(&bench, spec("net", &[])).await.unwrap();
-        bench.write([create(testing::service("s1", "web", &[&network.id]))]);
+        let fixture = Fixture::new();
+        let network = make(&fixture, spec("net", &[])).await.unwrap();
+        fixture.write([create(testing::service("s1", "web", &[&network.id]))]);
         let remove = || {
-            bench.control.remove_network(RemoveNetworkRequest {
+            fixture.control.remove_network(RemoveNetworkRequest {
                 r#ref: "net".to_owned(),
             })
         };
-        let before = bench.objects();
+        let before = fixture.objects();
         let refused = remove().await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);
         assert_eq!(refused.message(), "network net is in use by service web");
-        assert_eq!(bench.objects(), before);
-        bench.write([testing::remove(ObjectKind::Service, "s1")]);
+        assert_eq!(fixture.objects(), before);
+        fixture.write([testing::remove(ObjectKind::Service, "s1")]);
         assert_eq!(remove().await.unwrap().id, network.id);
         let missing = remove().await.unwrap_err();
         assert_eq!(
@@ -486,9 +486,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_detail_names_services_tasks_and_peers() {
-        let bench = Bench::new();
-        let network = make(&bench, spec("net", &["10.50.1.0/24"])).await.unwrap();
-        bench.write([
+        let fixture = Fixture::new();
+        let network = make(&fixture, spec("net", &["10.50.1.0/24"])).await.unwrap();
+        fixture.write([
             create(testing::node("w1", "10.9.0.2")),
             create(testing::service("s1", "web", &[&network.id])),
         ]);
@@ -503,8 +503,8 @@ mod tests {
             ),
             ..testing::task("t1", "s1", &[&network.id])
         };
-        bench.write([create(task)]);
-        let detail = bench
+        fixture.write([create(task)]);
+        let detail = fixture
             .control
             .get_network(GetNetworkRequest {
                 r#ref: "net".to_owned(),
@@ -533,12 +533,12 @@ mod tests {
 
     #[tokio::test]
     async fn lists_are_sorted_by_name_and_names_match_anywhere() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         for name in ["b-net", "a-net", "other"] {
-            make(&bench, spec(name, &[])).await.unwrap();
+            make(&fixture, spec(name, &[])).await.unwrap();
         }
         let list = async |request| -> Vec<String> {
-            let networks = bench.control.list_networks(request).await.unwrap().networks;
+            let networks = fixture.control.list_networks(request).await.unwrap().networks;
             networks.iter().map(|n| n.name().to_owned()).collect()
         };
         assert_eq!(
@@ -553,6 +553,6 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(list(named).await, ["a-net", "b-net"]);
-        assert_eq!(bench.consensus.store().state().networks().count(), 3);
+        assert_eq!(fixture.consensus.store().state().networks().count(), 3);
     }
 }

@@ -1,4 +1,4 @@
-//! Nodes: roles, availability, labels, removal.
+//! Requests for nodes: roles, availability, labels and removal.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -17,7 +17,7 @@ use super::{
     Control, bounded, cluster, error, expecting, found, remove, update, validate, written,
 };
 
-/// How often a removal is tried again when the node changes at the same time, as by its agent's reports.
+/// Maximum attempts of a removal that conflicts with concurrent changes, such as agent reports.
 const REMOVE_TRIES: usize = 5;
 
 impl Control {
@@ -71,8 +71,8 @@ impl Control {
         {
             let members = self.consensus.members_heard().await.map_err(error::read)?;
             may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
-            // Two demotions at the same time could each be the last but one:
-            // both write the cluster object, so apply refuses the second.
+            // Two concurrent demotions could each pass the check and together remove the last
+            // manager. Both write the cluster object, so apply rejects the second.
             let fence = Cluster::clone(cluster::of(&state)?);
             actions.push(update(object::Object::Cluster(fence)));
         }
@@ -83,7 +83,7 @@ impl Control {
         })));
         let state = self.write(actions).await?;
         let mut node = written(state.node(&id), "node", &id)?;
-        // It is written, whether or not the leader can still be asked whom it hears.
+        // The write succeeded even if the leader can no longer report reachability.
         let _ = self.observe(std::slice::from_mut(&mut node)).await;
         Ok(node)
     }
@@ -110,14 +110,14 @@ impl Control {
         let id = node_id(&state, &request.r#ref)?;
         let node = found(state.node(&id), "node", &id)?;
         may_remove(&node, &request.r#ref, request.force).map_err(Status::failed_precondition)?;
-        // Its certificates are worth nothing from then on: the state no longer has their node.
+        // This revokes the node's certificates, which are valid only while it is in the state.
         let expected = node.version();
         self.write(vec![remove(ObjectKind::Node, &id, expected)])
             .await?;
         Ok(RemoveNodeResponse { id })
     }
 
-    /// A digest of what [`Self::observe`] goes by.
+    /// Hashes the leader and reachability data that [`Self::observe`] uses.
     pub(super) async fn members_mark(&self) -> Result<u64, Status> {
         let members = self.consensus.members_heard().await.map_err(error::read)?;
         let leader = self.consensus.leadership().borrow().leader.clone();
@@ -129,9 +129,9 @@ impl Control {
         Ok(hasher.finish())
     }
 
-    /// Fills in who leads, and whom the leader hears.
+    /// Redacts the nodes and fills in their problems, leader flag and reachability.
     async fn observe(&self, nodes: &mut [Node]) -> Result<(), Status> {
-        nodes.iter_mut().for_each(tell_problems);
+        nodes.iter_mut().for_each(append_problems);
         nodes.iter_mut().for_each(super::redact::node);
         if nodes.iter().all(|node| node.manager_status.is_none()) {
             return Ok(());
@@ -156,14 +156,14 @@ impl Control {
     }
 }
 
-/// What the node says is wrong with it is said where people look.
-fn tell_problems(node: &mut Node) {
+/// Appends the problems that the node reports to its status message, which clients display.
+fn append_problems(node: &mut Node) {
     let (Some(status), Some(described)) = (&mut node.status, &node.description) else {
         return;
     };
-    let said = std::iter::once(&status.message).chain(&described.problems);
-    let said: Vec<&str> = said.map(String::as_str).filter(|t| !t.is_empty()).collect();
-    status.message = said.join("; ");
+    let parts = std::iter::once(&status.message).chain(&described.problems);
+    let parts: Vec<&str> = parts.map(String::as_str).filter(|t| !t.is_empty()).collect();
+    status.message = parts.join("; ");
 }
 
 fn node_id(state: &State, reference: &str) -> Result<String, Status> {
@@ -182,7 +182,8 @@ fn hostname(node: &Node) -> &str {
         .map_or("", |description| description.hostname.as_str())
 }
 
-/// As Docker's: names are hostnames, labels the engine's; the cluster's own labels have a field apart.
+/// Filters as Docker does: `name` matches hostnames and `label` engine labels. Node labels have a
+/// separate filter.
 fn listed(node: &Node, request: &ListNodesRequest) -> bool {
     let engine: Option<&BTreeMap<String, String>> =
         node.description.as_ref().map(|d| &d.engine_labels);
@@ -201,7 +202,7 @@ fn listed(node: &Node, request: &ListNodesRequest) -> bool {
         && has_labels(&request.node_labels, own)
 }
 
-/// Whether the cluster keeps a manager, and can still commit, without this one.
+/// Checks that the cluster keeps a manager and a quorum without the node `id`.
 fn may_demote(state: &State, members: &[Member], id: &str) -> Result<(), String> {
     let other_managers = state
         .nodes()
@@ -219,23 +220,23 @@ fn may_demote(state: &State, members: &[Member], id: &str) -> Result<(), String>
     let remaining = members
         .iter()
         .filter(|member| member.voter && member.node_id.as_str() != id);
-    let (mut total, mut silent) = (0, Vec::new());
+    let (mut total, mut unreachable) = (0, Vec::new());
     for member in remaining {
         total += 1;
         if !member.reachable {
-            silent.push(member.node_id.as_str());
+            unreachable.push(member.node_id.as_str());
         }
     }
     let needed = total / 2 + 1;
-    if total - silent.len() >= needed {
+    if total - unreachable.len() >= needed {
         return Ok(());
     }
-    let why = if silent.is_empty() {
-        "no other manager votes yet".to_owned()
+    let why = if unreachable.is_empty() {
+        "no other manager is a voting member yet".to_owned()
     } else {
         format!(
-            "of the {total} managers that would remain {needed} are needed, but cannot be reached: {}",
-            silent.join(", ")
+            "{needed} of the {total} remaining managers are needed, but these are unreachable: {}",
+            unreachable.join(", ")
         )
     };
     Err(format!(
@@ -272,7 +273,7 @@ mod tests {
     use swarm_store::testing::{self, create};
     use tonic::Code;
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
 
     fn node(id: &str, role: NodeRole, state: NodeState) -> Node {
@@ -312,11 +313,11 @@ mod tests {
     }
 
     async fn set(
-        bench: &Bench,
+        fixture: &Fixture,
         id: &str,
         change: impl FnOnce(&mut NodeSpec),
     ) -> Result<Node, Status> {
-        let node = bench
+        let node = fixture
             .control
             .get_node(GetNodeRequest {
                 r#ref: id.to_owned(),
@@ -324,7 +325,7 @@ mod tests {
             .await?;
         let mut spec = node.spec.clone().unwrap();
         change(&mut spec);
-        bench
+        fixture
             .control
             .update_node(UpdateNodeRequest {
                 node_id: node.id.clone(),
@@ -334,8 +335,8 @@ mod tests {
             .await
     }
 
-    async fn removal(bench: &Bench, id: &str, force: bool) -> Result<RemoveNodeResponse, Status> {
-        bench
+    async fn removal(fixture: &Fixture, id: &str, force: bool) -> Result<RemoveNodeResponse, Status> {
+        fixture
             .control
             .remove_node(RemoveNodeRequest {
                 r#ref: id.to_owned(),
@@ -346,9 +347,9 @@ mod tests {
 
     #[tokio::test]
     async fn availability_is_set_with_the_version_that_was_read() {
-        let bench = Bench::new();
-        bench.write([create(node("w1", NodeRole::Worker, NodeState::Ready))]);
-        let drained = set(&bench, "w1", |spec| {
+        let fixture = Fixture::new();
+        fixture.write([create(node("w1", NodeRole::Worker, NodeState::Ready))]);
+        let drained = set(&fixture, "w1", |spec| {
             spec.availability = NodeAvailability::Drain.into();
         })
         .await
@@ -357,8 +358,8 @@ mod tests {
             drained.spec.unwrap().availability(),
             NodeAvailability::Drain
         );
-        let before = bench.objects();
-        let stale = bench
+        let before = fixture.objects();
+        let stale = fixture
             .control
             .update_node(UpdateNodeRequest {
                 node_id: "w1".to_owned(),
@@ -371,15 +372,15 @@ mod tests {
             (stale.code(), stale.message()),
             (Code::Aborted, "update out of sequence")
         );
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
     }
 
     #[tokio::test]
     async fn the_last_manager_is_not_demoted() {
-        let bench = Bench::new();
-        bench.write([create(node("m1", NodeRole::Manager, NodeState::Ready))]);
-        let before = bench.objects();
-        let refused = set(&bench, "m1", |spec| {
+        let fixture = Fixture::new();
+        fixture.write([create(node("m1", NodeRole::Manager, NodeState::Ready))]);
+        let before = fixture.objects();
+        let refused = set(&fixture, "m1", |spec| {
             spec.desired_role = NodeRole::Worker.into();
         })
         .await
@@ -391,21 +392,21 @@ mod tests {
                 "attempting to demote the last manager of the swarm"
             )
         );
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
     }
 
     #[tokio::test]
     async fn a_demotion_that_would_lose_quorum_is_refused_with_the_reason() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         for (id, raft_id) in [("m1", 1), ("m2", 2), ("m3", 3)] {
-            bench.write([create(manager(id, raft_id))]);
+            fixture.write([create(manager(id, raft_id))]);
         }
-        bench.consensus.set_members(vec![
+        fixture.consensus.set_members(vec![
             member("m1", 1, true),
             member("m2", 2, true),
             member("m3", 3, false),
         ]);
-        let refused = set(&bench, "m2", |spec| {
+        let refused = set(&fixture, "m2", |spec| {
             spec.desired_role = NodeRole::Worker.into();
         })
         .await
@@ -415,8 +416,8 @@ mod tests {
             "can't remove member from the raft: this would result in a loss of quorum"
         ));
         assert!(refused.message().contains("m3"), "{}", refused.message());
-        // The one that is silent may go.
-        let demoted = set(&bench, "m3", |spec| {
+        // The unreachable manager can be demoted.
+        let demoted = set(&fixture, "m3", |spec| {
             spec.desired_role = NodeRole::Worker.into();
         })
         .await
@@ -426,9 +427,9 @@ mod tests {
 
     #[tokio::test]
     async fn of_two_demotions_at_once_the_second_is_refused() {
-        let bench = Bench::new();
-        bench.write([create(manager("m1", 1)), create(manager("m2", 2))]);
-        let state = bench.consensus.store().state();
+        let fixture = Fixture::new();
+        fixture.write([create(manager("m1", 1)), create(manager("m2", 2))]);
+        let state = fixture.consensus.store().state();
         let demote = |id: &str| {
             let mut changed = Node::clone(state.node(id).unwrap());
             changed.spec.as_mut().unwrap().desired_role = NodeRole::Worker.into();
@@ -439,21 +440,21 @@ mod tests {
                 update(object::Object::Node(changed)),
             ]
         };
-        bench.control.write(demote("m1")).await.unwrap();
-        let refused = bench.control.write(demote("m2")).await.unwrap_err();
+        fixture.control.write(demote("m1")).await.unwrap();
+        let refused = fixture.control.write(demote("m2")).await.unwrap_err();
         assert_eq!(refused.code(), Code::Aborted);
     }
 
     #[tokio::test]
-    async fn only_what_is_down_or_forced_is_removed() {
-        let bench = Bench::new();
-        bench.write([
+    async fn a_node_is_removed_only_if_down_or_forced() {
+        let fixture = Fixture::new();
+        fixture.write([
             create(node("w1", NodeRole::Worker, NodeState::Ready)),
             create(node("w2", NodeRole::Worker, NodeState::Down)),
             create(node("m1", NodeRole::Manager, NodeState::Down)),
         ]);
-        let before = bench.objects();
-        let refused = removal(&bench, "w1", false).await.unwrap_err();
+        let before = fixture.objects();
+        let refused = removal(&fixture, "w1", false).await.unwrap_err();
         assert_eq!(
             (refused.code(), refused.message()),
             (
@@ -461,30 +462,30 @@ mod tests {
                 "node w1 is not down and can't be removed"
             )
         );
-        let refused = removal(&bench, "m1", true).await.unwrap_err();
+        let refused = removal(&fixture, "m1", true).await.unwrap_err();
         assert_eq!(
             refused.message(),
             "node m1 is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"
         );
-        assert_eq!(bench.objects(), before);
+        assert_eq!(fixture.objects(), before);
         for (id, force) in [("w1", true), ("w2", false)] {
-            assert_eq!(removal(&bench, id, force).await.unwrap().id, id);
-            assert!(bench.consensus.store().state().node(id).is_none());
+            assert_eq!(removal(&fixture, id, force).await.unwrap().id, id);
+            assert!(fixture.consensus.store().state().node(id).is_none());
         }
     }
 
     #[tokio::test]
     async fn lists_are_sorted_by_hostname_and_mark_the_leader() {
-        let bench = Bench::new();
-        bench.write([
+        let fixture = Fixture::new();
+        fixture.write([
             create(node("zeta", NodeRole::Worker, NodeState::Ready)),
             create(manager("beta", 1)),
             create(manager("alpha", 2)),
         ]);
-        bench
+        fixture
             .consensus
             .set_members(vec![member("beta", 1, true), member("alpha", 2, false)]);
-        let list = |request| bench.control.list_nodes(request);
+        let list = |request| fixture.control.list_nodes(request);
         let nodes = list(ListNodesRequest::default()).await.unwrap().nodes;
         let names: Vec<&str> = nodes.iter().map(|node| node.id.as_str()).collect();
         assert_eq!(names, ["alpha", "beta", "zeta"]);

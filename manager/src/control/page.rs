@@ -1,30 +1,30 @@
-//! Lists in pages: a large list does not fit into one message.
+//! Pagination for lists that do not fit into one message.
 //!
-//! A page holds objects in the order of their IDs, and its token is the last ID in it. So nothing
-//! is remembered between pages, and any manager can answer the next one. An object that is there
-//! all the time is listed exactly once, whatever comes and goes between the pages.
+//! A page holds objects in ID order, and its token is its last ID. The server keeps no state
+//! between pages, so any manager can serve the next page. An object that exists throughout is
+//! listed exactly once, regardless of concurrent creations and removals.
 
 use prost::Message;
 use swarm_proto::defaults::MESSAGE_MAX;
 use tonic::Status;
 
-/// Encoded bytes of the objects on a page, if no single one is larger.
+/// Maximum encoded size of a page, unless a single object is larger.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// What a list asks for.
+/// The pagination parameters of a list request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Page<'a> {
-    /// Most objects; 0 = all in one message.
+    /// Maximum number of objects; 0 requests all in one message.
     size: usize,
     after: &'a str,
 }
 
 impl<'a> Page<'a> {
-    /// From the fields of a request.
+    /// Validates the pagination fields of a request.
     pub(super) fn of(size: u32, token: &'a str) -> Result<Self, Status> {
         if size == 0 && !token.is_empty() {
             return Err(Status::invalid_argument(
-                "a page_token needs a page_size: the most objects of each page",
+                "page_token requires page_size, the maximum number of objects per page",
             ));
         }
         Ok(Self {
@@ -33,17 +33,16 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// The ID after which the page begins.
+    /// Returns the ID after which the page begins.
     pub(super) fn after(&self) -> &'a str {
         self.after
     }
 
-    /// Takes the page off `objects`, which follow [`Page::after`] in the order of their IDs: with
-    /// the token of the next page, which is empty after the last one.
+    /// Takes one page from `objects`, which must follow [`Page::after`] in ID order. Also returns
+    /// the token of the next page, which is empty after the last page.
     ///
     /// # Errors
-    /// Everything is asked for at once, and does not fit into one message. Only as many objects
-    /// are taken as would fit.
+    /// Fails if an unpaginated list does not fit into one message.
     pub(super) fn take<T: Message>(
         &self,
         objects: impl Iterator<Item = T>,
@@ -54,7 +53,7 @@ impl<'a> Page<'a> {
         for object in objects {
             bytes += object.encoded_len();
             if self.size == 0 {
-                // Refused here, not when all of them have been copied.
+                // Fail early, before all objects are copied.
                 if bytes > MESSAGE_MAX {
                     return Err(super::too_large(bytes));
                 }
@@ -137,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_stays_is_listed_once_whatever_comes_and_goes(
+        fn stable_objects_are_listed_once_despite_concurrent_changes(
             stays in prop::collection::btree_set("[a-z]{2}", 0..40),
             comes_and_goes in prop::collection::vec(prop::collection::btree_set("[a-z]{2}", 0..40), 1..8),
             size in 1..10_u32,

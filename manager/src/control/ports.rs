@@ -1,6 +1,6 @@
-//! What a service's published ports need of the rest of the cluster, asked before they are written.
+//! Checks a service's published ports against the rest of the cluster before the write.
 //!
-//! That a port leads to one service only is decided by apply (`manager/store/src/draft/ports.rs`).
+//! Apply enforces that a port belongs to only one service (`manager/store/src/draft/ports.rs`).
 
 use std::net::IpAddr;
 
@@ -17,7 +17,6 @@ use tonic::Status;
 
 use super::create;
 
-/// The ports of a spec.
 fn ports(spec: &ServiceSpec) -> &[PortConfig] {
     spec.endpoint
         .as_ref()
@@ -28,10 +27,10 @@ fn is_ingress(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Ingress
 }
 
-/// Makes the ingress network with the first service that needs it.
+/// Returns the action that creates the ingress network, if the service is the first to need it.
 pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<StoreAction> {
     let needed = ports(spec).iter().any(is_ingress) && state.ingress_network().is_none();
-    // Somebody may have an ordinary network of that name.
+    // An ordinary network may already have the default name.
     let names = (1..).map(|number| match number {
         1 => INGRESS_NETWORK.to_owned(),
         _ => format!("{INGRESS_NETWORK}-{number}"),
@@ -46,7 +45,7 @@ pub(super) fn ingress_network(state: &State, spec: &ServiceSpec) -> Option<Store
     })
 }
 
-/// The ingress network that nobody has asked for.
+/// Returns the spec of the automatically created ingress network.
 pub(super) fn default_ingress(name: String) -> NetworkSpec {
     NetworkSpec {
         annotations: Some(Annotations {
@@ -59,8 +58,8 @@ pub(super) fn default_ingress(name: String) -> NetworkSpec {
     }
 }
 
-/// Refuses ports that cannot be had: what another program of a node has, and what a service holds on every node.
-/// `old` is the service's spec so far: its ports are its own.
+/// Rejects ports that the swarm itself, a program on a node, or a service on every node uses.
+/// `old` is the service's current spec; the service may keep its ingress ports.
 pub(super) fn check(
     state: &State,
     id: &str,
@@ -84,7 +83,7 @@ pub(super) fn check(
         };
         if own {
             return Err(Status::failed_precondition(format!(
-                "port {}/{} belongs to the swarm itself: publish another port",
+                "port {}/{} is reserved for the swarm itself: publish another port",
                 port.published_port,
                 port.protocol().word()
             )));
@@ -101,8 +100,8 @@ pub(super) fn check(
     check_host_ports(state, id, spec)
 }
 
-/// Ports that no node opens as the nodes are now: a sentence each, for whoever asks for them.
-pub(super) fn closed_everywhere(state: &State, spec: &ServiceSpec) -> Vec<String> {
+/// Returns a warning for each port whose address or address label no node currently has.
+pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
     let closed = ports(spec).iter().filter_map(|port| {
         let reason = match port.address.strip_prefix("node.labels.") {
             Some(label) => {
@@ -121,12 +120,12 @@ pub(super) fn closed_everywhere(state: &State, spec: &ServiceSpec) -> Vec<String
             }
         };
         let number = port.published_port;
-        Some(format!("port {number} is open nowhere yet: {}", reason?))
+        Some(format!("port {number} is not open on any node yet: {}", reason?))
     });
     closed.collect()
 }
 
-/// Whether the node may have the address: it lies in one of its networks.
+/// Whether the address is the node's own or lies in one of the node's networks.
 fn is_near(node: &Node, address: IpAddr) -> bool {
     let Some(known) = &node.description else {
         return false;
@@ -136,7 +135,7 @@ fn is_near(node: &Node, address: IpAddr) -> bool {
         || routes.any(|route| route.parse().is_ok_and(|net: IpNet| net.contains(&address)))
 }
 
-/// A node where a program has the port, and that program.
+/// Finds a node on which a program uses the port. Returns the hostname and the program.
 pub(super) fn program_at<'a>(
     state: &'a State,
     port: &PortConfig,
@@ -147,8 +146,8 @@ pub(super) fn program_at<'a>(
     })
 }
 
-/// Refuses a host port that can never be free: one of two services holds it on
-/// every node. Where both may be placed apart, the scheduler sees to it.
+/// Rejects a host port that two services share if one of them runs on every node. Otherwise the
+/// scheduler places them on different nodes.
 fn check_host_ports(state: &State, id: &str, spec: &ServiceSpec) -> Result<(), Status> {
     let wanted = host_ports(spec);
     if wanted.is_empty() {
@@ -174,7 +173,7 @@ fn check_host_ports(state: &State, id: &str, spec: &ServiceSpec) -> Result<(), S
     Ok(())
 }
 
-/// Ports of mode host, with their protocols.
+/// Returns the host-mode ports with their protocols.
 fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
     let wanted = ports(spec).iter();
     wanted
@@ -183,8 +182,8 @@ fn host_ports(spec: &ServiceSpec) -> Vec<(u32, i32)> {
         .collect()
 }
 
-/// Whether the ports of a new spec ask nothing of other objects that the old ones have not asked.
-pub(super) fn same_surroundings(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+/// Whether the new spec's ports need no checks against other objects beyond those of the old spec.
+pub(super) fn same_references(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     ports(old) == ports(new) && is_everywhere(old) == is_everywhere(new)
 }
 
@@ -205,7 +204,7 @@ mod tests {
     use swarm_store::testing::{create, node, task};
     use tonic::Code;
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn published(name: &str, ports: &[(u32, &str)]) -> ServiceSpec {
@@ -225,34 +224,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_leads_to_one_service_and_the_other_is_named() {
-        let bench = Bench::new();
-        let web = bench.create_service(published("web", &[(8080, "")])).await;
+    async fn a_port_conflict_names_the_other_service() {
+        let fixture = Fixture::new();
+        let web = fixture.create_service(published("web", &[(8080, "")])).await;
         let web = web.unwrap();
-        let before = bench.objects();
-        let refused = bench
+        let before = fixture.objects();
+        let refused = fixture
             .create_service(published("api", &[(8080, "127.0.0.1")]))
             .await;
         let refused = refused.unwrap_err();
-        let said = format!(
+        let expected = format!(
             "port '8080' is already in use by service 'web' ({}) as an ingress port",
             web.id
         );
         assert_eq!(
             (refused.code(), refused.message()),
-            (Code::FailedPrecondition, &*said)
+            (Code::FailedPrecondition, &*expected)
         );
-        assert_eq!(bench.objects(), before);
-        // At different addresses they are not in each other's way.
+        assert_eq!(fixture.objects(), before);
+        // The same port on different addresses does not conflict.
         for (name, address) in [("a", "127.0.0.1"), ("b", "192.0.2.1")] {
             let spec = published(name, &[(5432, address)]);
-            bench.create_service(spec).await.unwrap();
+            fixture.create_service(spec).await.unwrap();
         }
     }
 
     #[tokio::test]
-    async fn the_cluster_chooses_the_ports_that_are_left_open() {
-        let bench = Bench::new();
+    async fn unspecified_published_ports_are_allocated() {
+        let fixture = Fixture::new();
         let ports = |service: &swarm_proto::v1::Service| -> Vec<u32> {
             let endpoint = service.endpoint.clone().unwrap();
             endpoint
@@ -261,17 +260,17 @@ mod tests {
                 .map(|port| port.published_port)
                 .collect()
         };
-        let one = bench
+        let one = fixture
             .create_service(published("one", &[(0, ""), (30_001, "")]))
             .await;
-        let two = bench.create_service(published("two", &[(0, "")])).await;
+        let two = fixture.create_service(published("two", &[(0, "")])).await;
         assert_eq!(ports(&one.unwrap()), [30_000, 30_001]);
         assert_eq!(ports(&two.unwrap()), [30_002]);
     }
 
     #[tokio::test]
-    async fn a_program_of_a_node_that_has_the_port_is_named() {
-        let bench = Bench::new();
+    async fn a_port_conflict_names_the_program_on_the_node() {
+        let fixture = Fixture::new();
         let mut host = node("n1", "192.0.2.1");
         host.description.as_mut().unwrap().taken_ports = vec![TakenPort {
             protocol: PortProtocol::Tcp.into(),
@@ -279,47 +278,47 @@ mod tests {
             program: "nginx (812)".to_owned(),
             address: String::new(),
         }];
-        bench.write([create(host)]);
-        let refused = bench.create_service(published("web", &[(8080, "")])).await;
+        fixture.write([create(host)]);
+        let refused = fixture.create_service(published("web", &[(8080, "")])).await;
         assert_eq!(
             refused.unwrap_err().message(),
             "port 8080/tcp is in use on node n1 by nginx (812): stop it there, or publish another port"
         );
-        bench
+        fixture
             .create_service(published("web", &[(8081, "")]))
             .await
             .unwrap();
     }
 
     #[tokio::test]
-    async fn whoever_publishes_at_an_address_of_no_node_is_told() {
-        let bench = Bench::new();
+    async fn publishing_at_an_address_of_no_node_gives_a_warning() {
+        let fixture = Fixture::new();
         let mut host = node("n1", "192.0.2.1");
         host.description.as_mut().unwrap().routes = vec!["198.51.100.0/24".to_owned()];
-        bench.write([create(host)]);
-        let state = bench.consensus.store().state();
-        let said = |address| closed_everywhere(&state, &published("web", &[(80, address)]));
+        fixture.write([create(host)]);
+        let state = fixture.consensus.store().state();
+        let warnings = |address| unreachable_port_warnings(&state, &published("web", &[(80, address)]));
         for known in ["", "127.0.0.1", "192.0.2.1", "198.51.100.7"] {
-            assert_eq!(said(known), Vec::<String>::new());
+            assert_eq!(warnings(known), Vec::<String>::new());
         }
         assert_eq!(
-            said("203.0.113.9"),
-            ["port 80 is open nowhere yet: no node is in the network of 203.0.113.9"]
+            warnings("203.0.113.9"),
+            ["port 80 is not open on any node yet: no node is in the network of 203.0.113.9"]
         );
         assert_eq!(
-            said("node.labels.public"),
-            ["port 80 is open nowhere yet: no node has the label public"]
+            warnings("node.labels.public"),
+            ["port 80 is not open on any node yet: no node has the label public"]
         );
     }
 
     #[tokio::test]
-    async fn whoever_is_published_later_gets_places_without_new_tasks() {
-        let bench = Bench::new();
+    async fn publishing_a_port_later_adds_ingress_endpoints_without_new_tasks() {
+        let fixture = Fixture::new();
         let mut host = node("n1", "192.0.2.1");
         host.description.as_mut().unwrap().feature_level = 2;
-        bench.write([create(host)]);
-        let web = bench.create_service(service_spec("web")).await.unwrap();
-        bench.write([create(swarm_proto::v1::Task {
+        fixture.write([create(host)]);
+        let web = fixture.create_service(service_spec("web")).await.unwrap();
+        fixture.write([create(swarm_proto::v1::Task {
             node_id: "n1".to_owned(),
             ..task("t1", &web.id, &[])
         })]);
@@ -328,8 +327,8 @@ mod tests {
             version: web.version(),
             spec: Some(published("web", &[(8080, "")])),
         };
-        bench.control.update_service(update).await.unwrap();
-        let state = bench.consensus.store().state();
+        fixture.control.update_service(update).await.unwrap();
+        let state = fixture.consensus.store().state();
         let network = state.ingress_network().unwrap();
         let places = [
             &state.task("t1").unwrap().networks[0],

@@ -1,7 +1,8 @@
-//! What a task may have of its node beyond a container's own: only what the cluster's settings allow.
+//! Restricts a task's access to its host to the privileges that the cluster settings allow.
 //!
-//! Each of it makes whoever may create services root of the nodes, which a manager's socket already means. So it is a
-//! protection against accidents and copied files, and off at first.
+//! Each privilege gives root on the nodes to any user who can create services, as a manager's
+//! socket already does. The check thus guards against accidents and copied files. By default no
+//! privilege is allowed.
 
 pub(crate) use swarm_proto::privileges::NAMES;
 use swarm_proto::privileges::check_allowed;
@@ -9,7 +10,7 @@ use swarm_proto::v1::ServiceSpec;
 use swarm_store::State;
 use tonic::Status;
 
-/// Refuses what the cluster does not allow, unless the service had it before.
+/// Rejects privileges that the cluster does not allow, unless the service already had them.
 pub(crate) fn check(
     state: &State,
     old: Option<&ServiceSpec>,

@@ -1,4 +1,4 @@
-//! Takes out of objects what no caller may see: keys, tokens, registry credentials.
+//! Removes keys, tokens, secret data and registry credentials from objects sent to clients.
 
 use swarm_proto::Shared;
 use swarm_proto::v1::{
@@ -24,7 +24,7 @@ pub(super) fn node(node: &mut Node) {
 }
 
 pub(super) fn service(service: &mut Service) {
-    // As large as ten specs; whoever wants it asks for it.
+    // The history is as large as ten specs, so it has a request of its own.
     service.history.clear();
     for spec in [&mut service.spec, &mut service.previous_spec]
         .into_iter()
@@ -44,7 +44,7 @@ pub(super) fn secret(secret: &mut Secret) {
     }
 }
 
-/// People may read it back.
+/// Does nothing: users may read a config's data.
 pub(super) fn config(_: &mut Config) {}
 
 pub(super) fn object(changed: &mut Object) {
@@ -56,7 +56,7 @@ pub(super) fn object(changed: &mut Object) {
         Some(object::Object::Config(found)) => config(found),
         Some(object::Object::Node(found)) => node(found),
         Some(object::Object::Network(_) | object::Object::ClusterContainer(_)) | None => {}
-        // Nobody is told of them.
+        // Internal objects are never sent to clients.
         Some(object::Object::StackRevision(_) | object::Object::StagedPart(_)) => {
             changed.object = None;
         }
@@ -68,7 +68,7 @@ pub(super) fn service_spec(spec: &mut ServiceSpec) {
 }
 
 fn task_spec(spec: &mut Shared<TaskSpec>) {
-    // Only where there is something to take out: to change it is to copy it.
+    // Mutating a shared spec copies it, so do so only if there are credentials to remove.
     let container = spec.container.as_ref();
     if container.is_some_and(|container| container.pull_auth.is_some())
         && let Some(container) = &mut spec.container

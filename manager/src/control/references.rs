@@ -1,4 +1,4 @@
-//! The secrets and configs that a service names.
+//! Resolves and checks a service's references to secrets and configs.
 
 mod contents;
 
@@ -17,14 +17,16 @@ use super::error;
 /// Bytes of specs and templates after which a request checks no further service.
 const WORK_MAX: usize = 8 << 20;
 
-/// The work that one request spends on size checks. They only report errors early: `GetFile` checks every task.
+/// The work that one request spends on size checks. They only report errors early: `GetFile` checks
+/// every task.
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     spent: usize,
 }
 
 impl Budget {
-    /// Checks the size of the files that a task of the service would get, unless the budget is spent.
+    /// Checks the size of the files that a task of the service would get, unless the budget is
+    /// spent.
     pub(super) fn check_sizes<'a>(
         &mut self,
         spec: &ServiceSpec,
@@ -43,13 +45,13 @@ impl Budget {
     }
 }
 
-/// Names become IDs, and what is not said about a file is filled in. Refuses files that exceed a task's budgets.
+/// Resolves names to IDs and fills in default targets. Rejects files that exceed a task's budgets.
 pub(super) fn resolve(
     state: &State,
     spec: &mut ServiceSpec,
     budget: &mut Budget,
 ) -> Result<(), Status> {
-    // Only where there is something to fill in: to change the task's spec is to copy it.
+    // Mutating the shared task spec copies it, so return early if there are no references.
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     if container.is_none_or(|spec| spec.secrets.is_empty() && spec.configs.is_empty()) {
         return Ok(());
@@ -97,7 +99,7 @@ pub(super) fn resolve(
     checked.map_err(Status::invalid_argument)
 }
 
-/// Refuses new data for a secret or config with which a service would exceed a task's budgets.
+/// Rejects new data for a secret or config if a service's tasks would then exceed their budgets.
 pub(super) fn check_new_data(
     state: &State,
     kind: ObjectKind,
@@ -123,13 +125,13 @@ mod tests {
     use swarm_proto::v1::{Annotations, FileReference, Secret};
     use swarm_store::testing::{create, service};
 
-    use super::super::testing::Bench;
+    use super::super::testing::Fixture;
     use super::*;
 
     #[tokio::test]
     async fn new_data_is_measured_once_per_service_and_within_one_budget() {
         const BIG: usize = 500_000;
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let file = |name: &str, data: String| FileSpec {
             annotations: Some(Annotations {
                 name: name.to_owned(),
@@ -138,7 +140,7 @@ mod tests {
             data: data.into(),
             ..FileSpec::default()
         };
-        bench.write([("big", BIG), ("often", 1)].map(|(id, size)| {
+        fixture.write([("big", BIG), ("often", 1)].map(|(id, size)| {
             create(Secret {
                 id: id.to_owned(),
                 spec: Some(file(id, "x".repeat(size))),
@@ -164,8 +166,8 @@ mod tests {
             ..file("often", "{{secret \"big\"}}".to_owned())
         };
         for (users, least) in [(0..1, BIG), (1..40, WORK_MAX)] {
-            bench.write(users.map(user));
-            let state = bench.control.state().await.unwrap();
+            fixture.write(users.map(user));
+            let state = fixture.control.state().await.unwrap();
             let mut budget = Budget::default();
             check_new_data(&state, ObjectKind::Secret, "often", &new, &mut budget).unwrap();
             assert!(

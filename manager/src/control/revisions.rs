@@ -1,4 +1,4 @@
-//! The specs that a service has had, and the way back to them.
+//! Service revision history and rollbacks.
 
 use swarm_proto::v1::{
     GetServiceRequest, RollbackServiceRequest, Service, ServiceHistory, ServiceRevision,
@@ -10,15 +10,15 @@ use tonic::Status;
 use super::service::{keep_credentials, service_id, shown};
 use super::{Control, bounded, error, expecting, found, privileges, redact, update, written};
 
-/// The feature level since which managers number specs and keep the earlier ones.
+/// The first feature level at which managers number specs and keep earlier ones.
 const SINCE: u32 = 2;
 
-/// The number of a service's first spec.
+/// Returns the revision number of a service's first spec.
 pub(super) fn first(state: &State) -> u64 {
     u64::from(state.feature_level() >= SINCE)
 }
 
-/// Nothing is new but the number of replicas.
+/// Whether the specs differ only in the number of replicas.
 pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
     old.spec.as_ref().is_some_and(|old| {
         let scaled = ServiceSpec {
@@ -29,12 +29,12 @@ pub(super) fn is_scaled(old: &Service, new: &ServiceSpec) -> bool {
     })
 }
 
-/// The number of a spec that comes after that of `old`. Scaling makes no new one.
+/// Returns the revision number for `spec`, which replaces that of `old`. Scaling keeps the number.
 pub(super) fn next(state: &State, old: &Service, spec: &ServiceSpec) -> u64 {
     let same = is_scaled(old, spec) || old.spec.as_ref() == Some(spec);
     match same || state.feature_level() < SINCE {
         true => old.revision,
-        // Whoever wrote the old one may not have counted yet.
+        // The old spec may predate revision numbers.
         false => old.revision.max(1) + 1,
     }
 }
@@ -57,7 +57,7 @@ impl Control {
         };
         let earlier = earlier.and_then(|kept| kept.spec.clone());
         let mut spec = earlier.ok_or_else(|| no_such_revision(&old, request.to))?;
-        // How many there are is no matter of versions.
+        // A rollback keeps the current replica count.
         spec.mode = old.spec.as_ref().and_then(|spec| spec.mode);
         keep_credentials(old.spec.as_ref(), &mut spec);
         privileges::check(&state, old.spec.as_ref(), &spec)?;
@@ -65,11 +65,11 @@ impl Control {
             spec: Some(spec),
             revision: old.revision + 1,
             rolled_back: true,
-            // Apply keeps what was before.
+            // Apply maintains the history.
             previous_spec: None,
             history: Vec::new(),
             meta: expecting(old.version()),
-            // The rollback begins afresh.
+            // The rollback starts with a fresh update status.
             update_status: None,
             ..old
         };
@@ -107,7 +107,7 @@ fn no_such_revision(service: &Service, wanted: u64) -> Status {
     Status::failed_precondition(match (wanted, kept.as_slice()) {
         (_, []) => format!("service {name} does not have a previous spec"),
         _ => format!(
-            "service {name} has no version {wanted} to go back to: there is {}",
+            "service {name} has no version {wanted} to roll back to; available versions: {}",
             kept.join(", ")
         ),
     })
@@ -117,7 +117,7 @@ fn no_such_revision(service: &Service, wanted: u64) -> Status {
 mod tests {
     use swarm_proto::v1::{ReplicatedMode, ServiceMode, UpdateServiceRequest, service_mode};
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn spec(image: &str, replicas: u64) -> ServiceSpec {
@@ -133,67 +133,67 @@ mod tests {
         spec
     }
 
-    async fn update(bench: &Bench, service: &Service, spec: ServiceSpec) -> Service {
+    async fn update(fixture: &Fixture, service: &Service, spec: ServiceSpec) -> Service {
         let request = UpdateServiceRequest {
             service_id: service.id.clone(),
             version: service.version(),
             spec: Some(spec),
         };
-        bench.control.update_service(request).await.unwrap()
+        fixture.control.update_service(request).await.unwrap()
     }
 
-    async fn rollback(bench: &Bench, to: u64) -> Result<Service, Status> {
+    async fn rollback(fixture: &Fixture, to: u64) -> Result<Service, Status> {
         let request = RollbackServiceRequest {
             r#ref: "web".to_owned(),
             version: 0,
             to,
         };
-        bench.control.rollback_service(request).await
+        fixture.control.rollback_service(request).await
     }
 
     #[tokio::test]
-    async fn a_service_goes_back_to_any_version_and_keeps_its_replicas() {
-        let bench = Bench::new();
-        let mut web = bench.create_service(spec("nginx:1", 1)).await.unwrap();
-        let none = rollback(&bench, 0).await.unwrap_err();
+    async fn a_service_rolls_back_to_any_version_and_keeps_its_replicas() {
+        let fixture = Fixture::new();
+        let mut web = fixture.create_service(spec("nginx:1", 1)).await.unwrap();
+        let none = rollback(&fixture, 0).await.unwrap_err();
         assert_eq!(none.message(), "service web does not have a previous spec");
         for (image, replicas) in [("nginx:2", 1), ("nginx:2", 5), ("nginx:3", 5)] {
-            web = update(&bench, &web, spec(image, replicas)).await;
+            web = update(&fixture, &web, spec(image, replicas)).await;
         }
-        // Scaling is no version.
+        // Scaling creates no revision.
         assert_eq!(web.revision, 3);
-        let back = rollback(&bench, 0).await.unwrap();
+        let back = rollback(&fixture, 0).await.unwrap();
         assert_eq!(
             (back.spec.as_ref(), back.revision),
             (Some(&spec("nginx:2", 5)), 4)
         );
         assert!(back.rolled_back && back.history.is_empty());
-        let first = rollback(&bench, 1).await.unwrap();
+        let first = rollback(&fixture, 1).await.unwrap();
         assert_eq!(first.spec, Some(spec("nginx:1", 5)));
         let request = GetServiceRequest {
             r#ref: "web".to_owned(),
         };
-        let history = bench.control.get_service_history(request).await.unwrap();
+        let history = fixture.control.get_service_history(request).await.unwrap();
         let numbers: Vec<u64> = history.revisions.iter().map(|kept| kept.number).collect();
         assert_eq!(numbers, [1, 2, 3, 4, 5]);
-        let missing = rollback(&bench, 9).await.unwrap_err();
+        let missing = rollback(&fixture, 9).await.unwrap_err();
         assert_eq!(
             missing.message(),
-            "service web has no version 9 to go back to: there is 1, 2, 3, 4"
+            "service web has no version 9 to roll back to; available versions: 1, 2, 3, 4"
         );
     }
 
     #[tokio::test]
     async fn ten_versions_are_kept() {
-        let bench = Bench::new();
-        let mut web = bench.create_service(spec("nginx:0", 1)).await.unwrap();
+        let fixture = Fixture::new();
+        let mut web = fixture.create_service(spec("nginx:0", 1)).await.unwrap();
         for number in 1..=14 {
-            web = update(&bench, &web, spec(&format!("nginx:{number}"), 1)).await;
+            web = update(&fixture, &web, spec(&format!("nginx:{number}"), 1)).await;
         }
-        let gone = rollback(&bench, 4).await.unwrap_err();
+        let gone = rollback(&fixture, 4).await.unwrap_err();
         assert!(
             gone.message()
-                .ends_with("there is 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"),
+                .ends_with("available versions: 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"),
             "{gone}"
         );
     }

@@ -1,7 +1,8 @@
-//! Which objects a person may see and change. Pure.
+//! Object-level authorization: which objects a user may see and change. Pure.
 //!
-//! Which methods a role may call is decided before. Here each action of a write is looked at, whatever request has made it.
-//! A service is judged by its [`Effects`], not by the words of its spec.
+//! Access to methods is checked earlier, by role. This module checks each action of a write,
+//! regardless of the request that produced it. A service is judged by its [`Effects`], not by the
+//! text of its spec.
 
 pub(super) mod claims;
 mod effects;
@@ -45,7 +46,8 @@ fn stack_of(object: &Object) -> Option<&str> {
     named.labels.get(STACK_LABEL).map(String::as_str)
 }
 
-/// Nodes, the cluster and its ingress network are everybody's.
+/// Whether the object is within the user's limits. Nodes, the cluster and the ingress network
+/// always are.
 fn is_within(rights: &Rights, object: &Object) -> bool {
     match &object.object {
         _ if !rights.are_limited() => true,
@@ -62,7 +64,7 @@ fn is_within(rights: &Rights, object: &Object) -> bool {
     }
 }
 
-/// The state without what is beyond the limits.
+/// Filters the state to the objects within the user's limits.
 pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
     match rights.are_limited() {
         true => Arc::new(state.only(|object| is_within(rights, &object.into()))),
@@ -70,51 +72,52 @@ pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
     }
 }
 
-/// The same of a watch.
-pub(super) fn watched(messages: MessageStream, person: Arc<Person>) -> MessageStream {
+/// Filters a watch stream to the objects within the user's limits.
+pub(super) fn watched(messages: MessageStream, principal: Arc<Person>) -> MessageStream {
     Box::pin(messages.map_ok(move |mut message| {
         message.events.retain(|event| {
             event
                 .object
                 .iter()
-                .all(|object| is_within(&person.rights, object))
+                .all(|object| is_within(&principal.rights, object))
         });
         message
     }))
 }
 
-/// Refuses a write of which any action is not the person's to do.
-pub(super) fn check(state: &State, person: &Person, actions: &[StoreAction]) -> Result<(), Status> {
-    if person.has(Need::Admin) {
+/// Rejects a write if the user may not perform one of its actions.
+pub(super) fn check(state: &State, principal: &Person, actions: &[StoreAction]) -> Result<(), Status> {
+    if principal.has(Need::Admin) {
         return Ok(());
     }
-    person
+    principal
         .check(Need::Deploy, "a change")
         .map_err(Status::permission_denied)?;
     let deployer = Deployer {
         state,
-        rights: &person.rights,
-        names: Names::new(state, &person.rights),
-        volumes: Volumes::new(state, &person.rights),
+        rights: &principal.rights,
+        names: Names::new(state, &principal.rights),
+        volumes: Volumes::new(state, &principal.rights),
     };
     actions
         .iter()
         .try_for_each(|action| deployer.may(action))
         .map_err(|why| {
             tracing::warn!(
-                who = person.author.name,
-                from = person.author.from,
+                who = principal.author.name,
+                from = principal.author.from,
                 why,
                 "change refused"
             );
-            Status::permission_denied(person.refusal(&why))
+            Status::permission_denied(principal.refusal(&why))
         })
 }
 
-/// Refuses a stack of which anything is beyond the limits. Even its plan tells names, and whether a secret was guessed.
-pub(super) fn check_stack(state: &State, person: &Person, stack: &str) -> Result<(), Status> {
+/// Rejects a stack that has any object outside the user's limits. Even a dry run would reveal
+/// names, and confirm a guess at a secret.
+pub(super) fn check_stack(state: &State, principal: &Person, stack: &str) -> Result<(), Status> {
     use ObjectKind::{Config, Network, Secret, Service};
-    let rights = &person.rights;
+    let rights = &principal.rights;
     let is_another =
         |object: Object| stack_of(&object) == Some(stack) && !is_within(rights, &object);
     let mut objects = [Service, Network, Secret, Config]
@@ -126,14 +129,14 @@ pub(super) fn check_stack(state: &State, person: &Person, stack: &str) -> Result
         .is_some_and(|own| own != stack)
         || (rights.are_limited() && objects.any(|object| is_another((&object).into())))
     {
-        return Err(Status::permission_denied(person.refusal(&format!(
+        return Err(Status::permission_denied(principal.refusal(&format!(
             "stack {stack} does not have the labels of your role"
         ))));
     }
     Ok(())
 }
 
-/// A person with the role deploy. Errors say why not.
+/// The checks for a user with the deploy role. Each error is the reason for a denial.
 struct Deployer<'a> {
     state: &'a State,
     rights: &'a Rights,
@@ -148,7 +151,7 @@ fn for_admins<T>(what: &str) -> Result<T, String> {
 impl Deployer<'_> {
     fn may(&self, action: &StoreAction) -> Result<(), String> {
         match &action.action {
-            // It comes with the first published port.
+            // The first published port creates the default ingress network.
             Some(Action::Create(Object {
                 object: Some(Kind::Network(network)),
             })) if network.spec == Some(ports::default_ingress(network.name().to_owned())) => {
@@ -169,7 +172,8 @@ impl Deployer<'_> {
         }
     }
 
-    /// What is there under this ID, if anything, may be changed, removed and used. Returns it.
+    /// Checks that the user may change, remove and use the object with this ID. Returns the object,
+    /// if it exists.
     fn may_touch(&self, kind: ObjectKind, id: &str) -> Result<Option<Object>, String> {
         let old = match kind {
             ObjectKind::Network => self.state.network(id).map(Object::from),
@@ -206,13 +210,14 @@ impl Deployer<'_> {
             Some(Kind::StackRevision(_)) => Ok(()),
             Some(Kind::Service(service)) => self.may_have(new).and_then(|()| self.may_run(service)),
             Some(Kind::Secret(_) | Kind::Config(_)) => {
-                self.may_have(new).and_then(|()| self.may_feed(new))
+                self.may_have(new).and_then(|()| self.may_change_file(new))
             }
             _ => self.may_have(new),
         }
     }
 
-    /// Checks a new name and a new stack label. A deployment writes its secrets into whatever has the stack's label.
+    /// Checks a new name and a new stack label. A deployment writes its secrets into any object
+    /// with the stack's label.
     fn may_name(&self, new: &Object, old: Option<&Object>) -> Result<(), String> {
         if let Some(stack) = stack_of(new).filter(|stack| old.and_then(stack_of) != Some(stack)) {
             self.names.check_stack(stack)?;
@@ -223,8 +228,9 @@ impl Deployer<'_> {
         }
     }
 
-    /// To change a secret or config is to change the services that use it: it may be their program.
-    fn may_feed(&self, file: &Object) -> Result<(), String> {
+    /// Checks a change to a secret or config as a change to each service that uses it, because the
+    /// file may contain the service's code.
+    fn may_change_file(&self, file: &Object) -> Result<(), String> {
         for user in self.state.services() {
             let uses_it = |spec: &&ServiceSpec| uses(Some(spec), file.kind(), file.id());
             if let Some(spec) = user.spec.as_ref().filter(uses_it) {
@@ -241,7 +247,8 @@ impl Deployer<'_> {
         Ok(())
     }
 
-    /// What an admin has given a service, a deployer may scale. Another program in it would have it too.
+    /// Checks a service write. A deployer may scale a service that an admin made privileged, but
+    /// not change it, because the new program would inherit the privileges.
     fn may_run(&self, new: &Service) -> Result<(), String> {
         let old = self.state.service(&new.id).map(|old| &**old);
         let Some(spec) = new.spec.as_ref().filter(|_| !is_only_scaled(old, new)) else {
@@ -251,7 +258,7 @@ impl Deployer<'_> {
         check_unprivileged(&Effects::of(self.state, &new.id, before))?;
         let has_new_tasks = before.is_none_or(|before| before.task != spec.task);
         self.may_get(&new.id, spec, has_new_tasks)?;
-        // An update that fails on purpose brings it back.
+        // A deliberately failing update would restore the rollback target.
         let target = rollback_target(old, new);
         self.may_roll_back_to(&new.id, target.filter(|target| Some(*target) != before))
     }
@@ -261,8 +268,9 @@ impl Deployer<'_> {
         checked.map_err(|why| format!("{why} (in the version that a rollback would restore)"))
     }
 
-    /// Checks all that the service gets with `spec`. The networks, log address and volumes of its present spec it may keep.
-    /// `with_files`: its program may change, which could then read its secrets and configs.
+    /// Checks the effects of `spec`. The service may keep the networks, log address and volumes of
+    /// its current spec. `with_files` also checks secrets and configs, which a changed program
+    /// could read.
     fn may_get(
         &self,
         service_id: &str,

@@ -1,4 +1,4 @@
-//! Services: what a user wants to run.
+//! Requests for services: create, update, list and remove.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -24,9 +24,9 @@ use super::{
     remove, revisions, update, validate, written,
 };
 
-/// The network that every node has of its own.
+/// The network name that selects host networking.
 const HOST_NETWORK: &str = "host";
-/// What lists may be filtered by.
+/// The valid values of the `mode` filter.
 const MODES: [&str; 4] = ["replicated", "global", "replicated-job", "global-job"];
 
 impl Control {
@@ -80,19 +80,19 @@ impl Control {
             .ok_or_else(|| Status::invalid_argument("the service's spec is missing"))?;
         let annotations = spec.annotations.get_or_insert_default();
         if annotations.name.is_empty() {
-            // With an underscore it would be a name of another team's stack.
-            let is_limited = self.person.iter().any(|person| person.rights.are_limited());
+            // A name with an underscore would look like part of another team's stack.
+            let is_limited = self.principal.iter().any(|principal| principal.rights.are_limited());
             let separator = if is_limited { "-" } else { "_" };
             annotations.name = unused_name(&*self.state().await?, separator);
         }
-        // What needs no state is refused without asking for one.
+        // Run the stateless checks before the linearizable read.
         validate::service_spec(&spec).map_err(error::invalid)?;
         let state = self.state().await?;
         let (new, network) = creation(&state, spec, &mut Budget::default())?;
         let id = new.id.clone();
         let warnings = new.spec.as_ref().map(|spec| {
-            let mut warnings = ports::closed_everywhere(&state, spec);
-            warnings.extend(validate::without_effect(spec));
+            let mut warnings = ports::unreachable_port_warnings(&state, spec);
+            warnings.extend(validate::ignored_options(spec));
             warnings
         });
         let warnings = warnings.unwrap_or_default();
@@ -115,7 +115,7 @@ impl Control {
         validate::service_spec(&spec).map_err(error::invalid)?;
         let known = |state: &State| {
             state.service(&request.service_id).is_some_and(|old| {
-                old.version() == request.version && same_surroundings(old.spec.as_ref(), &spec)
+                old.version() == request.version && same_references(old.spec.as_ref(), &spec)
             })
         };
         let state = self.state_with(known).await?;
@@ -131,7 +131,8 @@ impl Control {
         written(state.service(&id), "service", &id).map(shown)
     }
 
-    /// Writes a service, and before it the network that its ports need, unless somebody else has just made that.
+    /// Writes a service together with the ingress network that its ports need. Retries without the
+    /// network if a concurrent request created it.
     async fn write_published(
         &self,
         network: Option<StoreAction>,
@@ -163,7 +164,7 @@ impl Control {
     }
 }
 
-/// A service that is not there yet, and the network that its ports need before it.
+/// Builds a new service, and the action that creates the ingress network if its ports need one.
 pub(super) fn creation(
     state: &State,
     mut spec: ServiceSpec,
@@ -184,7 +185,8 @@ pub(super) fn creation(
     Ok((new, network))
 }
 
-/// The service with a new spec, as an update that expects its version, and the network that its ports need before it.
+/// Builds the update of a service to `spec`, conditional on its version, and the action that
+/// creates the ingress network if its ports need one.
 pub(super) fn change(
     state: &State,
     old: Service,
@@ -200,7 +202,7 @@ pub(super) fn change(
     keep_credentials(old.spec.as_ref(), &mut spec);
     resolve_networks(state, &mut spec)?;
     references::resolve(state, &mut spec, budget)?;
-    keep_spelling(old.spec.as_ref(), &mut spec);
+    keep_equivalent_fields(old.spec.as_ref(), &mut spec);
     privileges::check(state, old.spec.as_ref(), &spec)?;
     ports::check(state, &old.id, old.spec.as_ref(), &spec)?;
     let network = ports::ingress_network(state, &spec);
@@ -210,11 +212,11 @@ pub(super) fn change(
         spec: Some(spec),
         revision,
         rolled_back: old.rolled_back && revision == old.revision,
-        // Apply keeps those before; no need to send them along.
+        // Apply maintains the history, so the transaction omits it.
         previous_spec: None,
         history: Vec::new(),
         meta: expecting(old.version()),
-        // An update that is paused goes on, or begins again with what is new; not because somebody scales.
+        // Any change except scaling resumes or restarts a paused update.
         update_status: old
             .update_status
             .filter(|status| only_scaled || !is_paused(status.state())),
@@ -223,8 +225,9 @@ pub(super) fn change(
     Ok((new, network))
 }
 
-/// `docker` writes defaults out and `swarm` does not. What means the same stays as it was, so that it replaces no container.
-fn keep_spelling(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
+/// Keeps the old form of equivalent fields, so that no container is replaced: `docker` spells out
+/// defaults and `swarm` does not.
+fn keep_equivalent_fields(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
     let (Some(old), Some(new)) = (old.and_then(|old| old.task.as_ref()), &mut new.task) else {
         return;
     };
@@ -270,8 +273,8 @@ pub(super) fn shown(mut service: Service) -> Service {
     service
 }
 
-/// The service with all of its tasks to be replaced, as an update that expects this version. Its spec stays the same
-/// one in its history.
+/// Builds an update, conditional on the service's version, that replaces all its tasks. Creates no
+/// new revision.
 pub(super) fn with_new_tasks(old: &Service) -> Service {
     let mut spec = old.spec.clone();
     if let Some(spec) = &mut spec {
@@ -292,7 +295,7 @@ fn is_paused(state: UpdateState) -> bool {
     matches!(state, UpdateState::Paused | UpdateState::RollbackPaused)
 }
 
-/// The service's mode, as lists are filtered by it.
+/// Returns the service's mode as a value of the `mode` filter.
 fn mode(spec: Option<&ServiceSpec>) -> &'static str {
     match spec.and_then(|spec| spec.mode).and_then(|mode| mode.mode) {
         Some(service_mode::Mode::Global(_)) => "global",
@@ -318,12 +321,12 @@ fn listed(service: &Service, request: &ListServicesRequest) -> bool {
     ) && any_of(&request.modes, |wanted| wanted == mode)
 }
 
-/// How many tasks run, of how many that should; of a job, how many its present run has completed.
+/// Counts the running and desired tasks, and for a job the completed tasks of its current run.
 fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
     let run = service.present_run().map_or(0, |run| run.number);
     let (mut running, mut desired, mut completed) = (0, 0, 0);
     let mut nodes = HashSet::new();
-    // A job may have had more to do when its run began.
+    // The job's total may have been lowered since the run began.
     let last = match service.spec.as_ref().and_then(|spec| spec.mode?.mode) {
         Some(service_mode::Mode::ReplicatedJob(job)) => job.total(),
         _ => u64::MAX,
@@ -332,7 +335,7 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
         .tasks_of_service(&service.id)
         .filter(|task| task.run == run && task.slot <= last)
     {
-        // One that waits for its next try is wanted, too.
+        // A task that waits for its restart delay counts as desired.
         desired += u64::from(task.desired_state() <= TaskState::Running);
         let observed = task.status.as_ref().map(TaskStatus::state);
         running += u64::from(
@@ -356,9 +359,9 @@ fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
     }
 }
 
-/// A name for a service that was given none, as Docker does it: "wiggly_yak".
+/// Generates a name for an unnamed service, as Docker does: "wiggly_yak".
 fn unused_name(state: &State, separator: &str) -> String {
-    // A number too when most short ones are taken.
+    // Append a number when most short names are taken.
     let drawn = (0..16).filter_map(|attempt| {
         let name = petname::petname(2, separator)?;
         Some(match attempt {
@@ -370,7 +373,7 @@ fn unused_name(state: &State, separator: &str) -> String {
     unused.next().unwrap_or_else(random_id)
 }
 
-/// Names of networks become IDs, each of which may be there once. The one called "host" is every node's own.
+/// Resolves network names to IDs and rejects duplicates. The name "host" selects host networking.
 fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status> {
     let Some(task) = &mut spec.task else {
         return Ok(());
@@ -388,7 +391,7 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
     if host.is_some_and(|host| host.network_mode == HOST_NETWORK) {
         if let Some(other) = task.networks.first() {
             return Err(Status::invalid_argument(format!(
-                "a service on the network host is on no other one: leave {} out",
+                "host networking cannot be combined with other networks: remove network {}",
                 other.target
             )));
         }
@@ -398,18 +401,18 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
             .is_some_and(|endpoint| !endpoint.ports.is_empty())
         {
             return Err(Status::invalid_argument(
-                "a service on the network host listens at its nodes' own ports: leave --publish out",
+                "a service with host networking listens directly on its nodes' ports: remove --publish",
             ));
         }
     }
-    // A task is on its node's bridge without asking for it.
+    // Every task is implicitly on its node's bridge.
     task.networks.retain(|network| network.target != "bridge");
     let mut seen = HashSet::new();
     for network in &mut task.networks {
         let id = state
             .resolve(ObjectKind::Network, &network.target)
             .map_err(|missing| match network.target.as_str() {
-                "none" => Status::unimplemented("--network none is not available for services: give a network that was made with --internal"),
+                "none" => Status::unimplemented("--network none is not available for services: use a network created with --internal"),
                 _ => error::resolve(missing),
             })?;
         if state.ingress_network() == Some(id.as_str()) {
@@ -429,9 +432,9 @@ fn resolve_networks(state: &State, spec: &mut ServiceSpec) -> Result<(), Status>
     Ok(())
 }
 
-/// Whether a new spec asks nothing of other objects that the old one has not asked: the same
-/// networks by their IDs, the same ports. Then no other object has to be looked at.
-fn same_surroundings(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
+/// Whether the new spec has the same network IDs, files and ports as the old one. If so, the update
+/// depends on no other object.
+fn same_references(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     let networks = |spec: &ServiceSpec| -> Vec<String> {
         let task = spec.task.as_ref();
         let networks = task.map_or(&[][..], |task| &task.networks);
@@ -445,12 +448,12 @@ fn same_surroundings(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     old.is_some_and(|old| {
         networks(old) == networks(new)
             && files(old) == files(new)
-            && ports::same_surroundings(old, new)
+            && ports::same_references(old, new)
     })
 }
 
-/// An update without credentials keeps those that are stored, unless the image
-/// moves to a registry that they are not for.
+/// Keeps the stored registry credentials in an update that has none, unless the image moves to
+/// another registry.
 pub(super) fn keep_credentials(old: Option<&ServiceSpec>, new: &mut ServiceSpec) {
     let old = old
         .and_then(|spec| spec.task.as_ref())

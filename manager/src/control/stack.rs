@@ -1,7 +1,7 @@
-//! Stacks: all objects of a file at once, all or nothing, with a way back.
+//! Deploys all objects of a stack atomically, and undoes deployments.
 //!
-//! What is to be done is planned on a copy of the state ([`plan`]), then written as one transaction. One that is larger
-//! than an entry of the log goes there in parts, which are applied together.
+//! A deployment is planned on a copy of the state ([`plan`]), then written as one transaction. A
+//! transaction that exceeds the size of a log entry is staged in parts, which are applied together.
 
 mod plan;
 
@@ -21,23 +21,24 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
-use self::plan::{Planned, Wanted};
+use self::plan::{Plan, DesiredStack};
 use super::references::Budget;
 use super::{Control, create, remove};
 use crate::clock::since_epoch;
 
-/// Deployments of a stack that can be taken back.
-const KEPT: u64 = 10;
-/// Largest stack, encoded, and most of its objects.
+/// Number of deployments per stack that can be undone.
+const HISTORY_MAX: u64 = 10;
+/// Maximum encoded size of a stack, in bytes.
 const STACK_MAX: usize = 64 << 20;
+/// Maximum number of objects in a stack.
 const OBJECTS_MAX: usize = 10_000;
-/// Bytes of a part of a transaction, if no single action is larger.
+/// Maximum size in bytes of a staged part, unless a single action is larger.
 const PART: usize = 512 << 10;
-/// A part that is older belongs to nobody any more.
+/// Age at which a staged part counts as abandoned.
 const ABANDONED: Duration = Duration::from_secs(600);
-/// What is kept of a stack that is gone is forgotten after this time.
-const FORGOTTEN: Duration = Duration::from_secs(30 * 24 * 3600);
-/// A plan is made again so often when somebody changes one of its objects at the same time.
+/// Time for which the history of a removed stack is retained.
+const HISTORY_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Maximum attempts of a deployment that conflicts with concurrent changes to its objects.
 const ATTEMPTS: usize = 10;
 
 impl Control {
@@ -45,7 +46,7 @@ impl Control {
         &self,
         mut parts: Streaming<StackPart>,
     ) -> Result<StackPlan, Status> {
-        let mut wanted = Wanted::default();
+        let mut wanted = DesiredStack::default();
         let (mut bytes, mut count) = (0, 0);
         while let Some(StackPart { part }) = parts.message().await? {
             let part =
@@ -59,14 +60,14 @@ impl Control {
             count += 1;
             if bytes > STACK_MAX || count > OBJECTS_MAX {
                 return Err(Status::resource_exhausted(format!(
-                    "the stack is larger than {} MiB or has more than {OBJECTS_MAX} objects: make two of it",
+                    "the stack is larger than {} MiB or has more than {OBJECTS_MAX} objects: split it into several stacks",
                     STACK_MAX >> 20
                 )));
             }
             wanted.add(part);
         }
         wanted.check()?;
-        self.carry_out(&wanted.stack, wanted.dry_run, 0, |state, now, budget| {
+        self.execute(&wanted.stack, wanted.dry_run, 0, |state, now, budget| {
             wanted.plan(state, now, budget)
         })
         .await
@@ -75,11 +76,11 @@ impl Control {
     pub(super) async fn undo_stack(&self, request: UndoStackRequest) -> Result<StackPlan, Status> {
         let state = self.state().await?;
         let undone = plan::last_to_undo(&state, &request.name)?;
-        self.carry_out(
+        self.execute(
             &request.name,
             request.dry_run,
             undone,
-            |state, now, budget| plan::back(state, &request.name, undone, now, budget),
+            |state, now, budget| plan::undo(state, &request.name, undone, now, budget),
         )
         .await
     }
@@ -109,36 +110,37 @@ impl Control {
         Ok(StackHistory { deployments })
     }
 
-    /// Plans, and writes what was planned with the way back from it. `undoes` is the deployment that is taken back.
-    async fn carry_out(
+    /// Plans a deployment and writes it with its undo record. `undoes` is the number of the
+    /// deployment that it undoes, or 0.
+    async fn execute(
         &self,
         stack: &str,
         dry_run: bool,
         undoes: u64,
-        plan: impl Fn(&Arc<State>, Duration, &mut Budget) -> Result<Planned, Status>,
+        plan: impl Fn(&Arc<State>, Duration, &mut Budget) -> Result<Plan, Status>,
     ) -> Result<StackPlan, Status> {
         let mut budget = Budget::default();
         for attempt in 1.. {
             let state = self.state().await?;
             state.allows(5).map_err(Status::failed_precondition)?;
-            if let Some(person) = &self.person {
-                super::rights::check_stack(&state, person, stack)?;
+            if let Some(principal) = &self.principal {
+                super::rights::check_stack(&state, principal, stack)?;
             }
             let now = (self.clock)();
             let mut planned = plan(&state, now, &mut budget)?;
             // Also for a dry run, and before any part is staged.
             self.check_rights(&state, &planned.actions)?;
             self.record_claims(&state, &mut planned.actions, undoes != 0);
-            // Taking back what cannot be had back is a deployment, too: the one before is next.
+            // An undo is recorded even if it changes nothing, so the next undo goes further back.
             if dry_run || (planned.actions.is_empty() && undoes == 0) {
                 return Ok(planned.shown(&state, 0));
             }
             let number = plan::last_revision(&state, &planned.stack) + 1;
-            planned.remember(&state, number, undoes);
-            let forgotten = plan::forgotten(&state, now.saturating_sub(FORGOTTEN)).into_iter();
-            let forgotten = forgotten.filter(|kept| kept.stack != planned.stack);
-            let forgotten = forgotten.map(|kept| remove(ObjectKind::StackRevision, &kept.id, 0));
-            planned.actions.extend(forgotten);
+            planned.record_history(&state, number, undoes);
+            let expired = plan::expired(&state, now.saturating_sub(HISTORY_RETENTION)).into_iter();
+            let expired = expired.filter(|kept| kept.stack != planned.stack);
+            let expired = expired.map(|kept| remove(ObjectKind::StackRevision, &kept.id, 0));
+            planned.actions.extend(expired);
             let actions = std::mem::take(&mut planned.actions);
             match self.write_all(&state, actions, now).await {
                 Err(status) if status.code() == Code::Aborted && attempt < ATTEMPTS => {}
@@ -148,7 +150,7 @@ impl Control {
         unreachable!("the last attempt returns")
     }
 
-    /// One transaction, whatever its size.
+    /// Commits the actions atomically, staging them in parts if they exceed one log entry.
     async fn write_all(
         &self,
         state: &State,
@@ -182,14 +184,14 @@ impl Control {
             self.write(vec![StoreAction { action: Some(all) }]).await
         };
         let written = written.await;
-        // Of one whose fate is not known, the parts are there if it was not applied.
+        // Safe even if the outcome is unknown: the parts exist only if they were not applied.
         if written.is_err() {
             self.remove_parts(&ids).await;
         }
         written
     }
 
-    /// Those that cannot be removed now are removed with the next large transaction.
+    /// Removes staged parts, best effort. The next large transaction removes any that remain.
     async fn remove_parts(&self, ids: &[String]) {
         for id in ids {
             let _ = self
@@ -214,9 +216,9 @@ fn in_parts(actions: Vec<StoreAction>) -> Vec<Vec<StoreAction>> {
     parts
 }
 
-impl Planned {
-    /// Adds what the objects were before to the actions, and forgets the oldest deployments.
-    fn remember(&mut self, state: &State, number: u64, undoes: u64) {
+impl Plan {
+    /// Adds actions that record the objects' previous specs and prune the oldest deployments.
+    fn record_history(&mut self, state: &State, number: u64, undoes: u64) {
         let stack = self.stack.clone();
         let revision = |part| StackRevision {
             id: random_id(),
@@ -248,7 +250,7 @@ impl Planned {
         let new = kept.into_iter().map(object::Object::StackRevision);
         self.actions.extend(new.map(create));
         let old = plan::revisions(state, &self.stack).into_iter();
-        let old = old.filter(|old| old.number + KEPT <= number);
+        let old = old.filter(|old| old.number + HISTORY_MAX <= number);
         self.actions
             .extend(old.map(|old| remove(ObjectKind::StackRevision, &old.id, 0)));
     }
@@ -262,7 +264,7 @@ mod tests {
     };
     use swarm_store::Consensus as _;
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn named(name: &str) -> Option<Annotations> {
@@ -311,20 +313,20 @@ mod tests {
         spec
     }
 
-    async fn deploy(bench: &Bench, parts: Vec<Part>) -> Result<StackPlan, Status> {
-        let mut wanted = Wanted::default();
+    async fn deploy(fixture: &Fixture, parts: Vec<Part>) -> Result<StackPlan, Status> {
+        let mut wanted = DesiredStack::default();
         parts.into_iter().for_each(|part| wanted.add(part));
         wanted.check()?;
         let plan = |state: &Arc<State>, now, budget: &mut Budget| wanted.plan(state, now, budget);
-        bench.control.carry_out("shop", false, 0, plan).await
+        fixture.control.execute("shop", false, 0, plan).await
     }
 
-    async fn undo(bench: &Bench) -> Result<StackPlan, Status> {
+    async fn undo(fixture: &Fixture) -> Result<StackPlan, Status> {
         let request = UndoStackRequest {
             name: "shop".to_owned(),
             dry_run: false,
         };
-        bench.control.undo_stack(request).await
+        fixture.control.undo_stack(request).await
     }
 
     fn steps(plan: &StackPlan, of: StackAction) -> Vec<&str> {
@@ -332,15 +334,15 @@ mod tests {
         steps.map(|step| step.name.as_str()).collect()
     }
 
-    fn image(bench: &Bench, name: &str) -> Option<String> {
-        let state = bench.consensus.store().state();
+    fn image(fixture: &Fixture, name: &str) -> Option<String> {
+        let state = fixture.consensus.store().state();
         let spec = state.service_by_name(name)?.spec.clone()?;
         Some(spec.task.as_ref()?.container.as_ref()?.image.clone())
     }
 
     #[tokio::test]
-    async fn a_stack_is_deployed_changed_and_taken_back_as_a_whole() {
-        let bench = Bench::new();
+    async fn a_stack_is_deployed_changed_and_undone_atomically() {
+        let fixture = Fixture::new();
         let file = |image: &str| {
             vec![
                 head(true),
@@ -349,12 +351,12 @@ mod tests {
                 Part::Service(service("shop_web", image)),
             ]
         };
-        let first = deploy(&bench, file("nginx:1")).await.unwrap();
+        let first = deploy(&fixture, file("nginx:1")).await.unwrap();
         assert_eq!(
             steps(&first, StackAction::Create),
             ["shop_default", "shop_password", "shop_web"]
         );
-        let again = deploy(&bench, file("nginx:1")).await.unwrap();
+        let again = deploy(&fixture, file("nginx:1")).await.unwrap();
         assert_eq!(
             (again.revision, steps(&again, StackAction::Keep).len()),
             (0, 3)
@@ -363,28 +365,28 @@ mod tests {
         // Another image, one more service.
         let mut changed = file("nginx:2");
         changed.push(Part::Service(service("shop_db", "postgres")));
-        let second = deploy(&bench, changed).await.unwrap();
+        let second = deploy(&fixture, changed).await.unwrap();
         assert_eq!(steps(&second, StackAction::Update), ["shop_web"]);
         assert_eq!(second.revision, 2);
-        let back = undo(&bench).await.unwrap();
+        let back = undo(&fixture).await.unwrap();
         assert_eq!(steps(&back, StackAction::Remove), ["shop_db"]);
-        assert_eq!(image(&bench, "shop_web").as_deref(), Some("nginx:1"));
-        assert_eq!(image(&bench, "shop_db"), None);
+        assert_eq!(image(&fixture, "shop_web").as_deref(), Some("nginx:1"));
+        assert_eq!(image(&fixture, "shop_db"), None);
 
-        // All of it goes, and the services come back; what a secret was nobody knows.
-        let gone = deploy(&bench, vec![head(true)]).await.unwrap();
+        // Remove the whole stack. The undo fails because the secret's data is not retained.
+        let gone = deploy(&fixture, vec![head(true)]).await.unwrap();
         assert_eq!(steps(&gone, StackAction::Remove).len(), 3);
-        let refused = undo(&bench).await.unwrap_err();
+        let refused = undo(&fixture).await.unwrap_err();
         assert!(refused.message().contains("shop_password"), "{refused}");
-        let before = bench.objects().len();
+        let before = fixture.objects().len();
         let missing = vec![head(false), Part::Service(service("shop_web", "nginx:1"))];
-        assert!(deploy(&bench, missing).await.is_err());
-        assert_eq!(bench.objects().len(), before, "nothing half-made");
+        assert!(deploy(&fixture, missing).await.is_err());
+        assert_eq!(fixture.objects().len(), before, "a rejected deployment changes nothing");
     }
 
     #[tokio::test]
     async fn a_stack_that_is_larger_than_a_transaction_is_applied_at_once() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let config = |number: usize| {
             Part::Config(FileSpec {
                 annotations: named(&format!("shop_config{number}")),
@@ -394,10 +396,10 @@ mod tests {
         };
         let mut parts = vec![head(false)];
         parts.extend((0..8).map(config));
-        let index = bench.consensus.store().state().index();
-        let plan = deploy(&bench, parts).await.unwrap();
+        let index = fixture.consensus.store().state().index();
+        let plan = deploy(&fixture, parts).await.unwrap();
         assert_eq!(steps(&plan, StackAction::Create).len(), 8);
-        let state = bench.consensus.store().state();
+        let state = fixture.consensus.store().state();
         assert!(state.index() > index + 3, "it went in parts");
         assert_eq!(state.staged_parts().count(), 0);
         let versions = (0..8).map(|number| {
@@ -412,7 +414,7 @@ mod tests {
     async fn an_admins_undo_restores_a_deployers_volume_claims() {
         use swarm_identity::Person;
         use swarm_proto::v1::{Mount, MountType, PersonRole};
-        let mut bench = Bench::new();
+        let mut fixture = Fixture::new();
         let mut dan = Person::admin("dan");
         dan.rights.set_role(PersonRole::Deploy);
         let mut web = service_spec("shop_web");
@@ -423,16 +425,16 @@ mod tests {
             target: "/v".to_owned(),
             ..Mount::default()
         }];
-        bench.control.person = Some(Arc::new(dan));
-        deploy(&bench, vec![head(true), Part::Service(web)])
+        fixture.control.principal = Some(Arc::new(dan));
+        deploy(&fixture, vec![head(true), Part::Service(web)])
             .await
             .unwrap();
-        bench.control.person = Some(Arc::new(Person::admin("root")));
+        fixture.control.principal = Some(Arc::new(Person::admin("root")));
         let without_mount = vec![head(true), Part::Service(service_spec("shop_web"))];
         for parts in [without_mount, vec![head(true)]] {
-            deploy(&bench, parts).await.unwrap();
-            undo(&bench).await.unwrap();
-            let state = bench.consensus.store().state();
+            deploy(&fixture, parts).await.unwrap();
+            undo(&fixture).await.unwrap();
+            let state = fixture.consensus.store().state();
             assert_eq!(
                 state
                     .service_by_name("shop_web")
@@ -445,14 +447,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_belongs_to_somebody_else_is_not_taken() {
-        let bench = Bench::new();
-        bench
+    async fn an_object_outside_the_stack_is_not_taken_over() {
+        let fixture = Fixture::new();
+        fixture
             .create_service(service_spec("shop_web"))
             .await
             .unwrap();
         let parts = vec![head(false), Part::Service(service_spec("shop_web"))];
-        let refused = deploy(&bench, parts).await.unwrap_err();
+        let refused = deploy(&fixture, parts).await.unwrap_err();
         assert!(
             refused.message().contains("does not belong to stack shop"),
             "{refused}"
@@ -461,7 +463,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_services_of_a_stack_share_one_budget_for_size_checks() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         // Each copy of "large" expands to 4 MB.
         let user = |name: &str, copies: usize| {
             let reference = |name: &str, target: String| FileReference {
@@ -487,8 +489,8 @@ mod tests {
             parts.push(user("shop_oversized", 3));
             parts
         };
-        let refused = deploy(&bench, stack(1)).await.unwrap_err();
+        let refused = deploy(&fixture, stack(1)).await.unwrap_err();
         assert!(refused.message().contains("more than 8 MiB"), "{refused}");
-        deploy(&bench, stack(3)).await.unwrap();
+        deploy(&fixture, stack(3)).await.unwrap();
     }
 }

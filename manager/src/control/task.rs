@@ -1,4 +1,4 @@
-//! Tasks: read only.
+//! Requests for tasks, which are read-only.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl Control {
             redact::task(&mut shown);
             shown
         };
-        // The narrowest index there is: a list of one service does not look at all tasks.
+        // Use the narrowest index, so that listing one service does not scan all tasks.
         let few: Option<BTreeMap<&str, &Arc<Task>>> = if !request.services.is_empty() {
             let of_services = services.iter().flat_map(|id| state.tasks_of_service(id));
             Some(of_services.filter(keep).map(by_id).collect())
@@ -82,7 +82,7 @@ impl Control {
                 page.take(all.map(shown), |task| &task.id)?
             }
         };
-        // By service and slot; in a slot the newest first.
+        // Sort by service and slot, newest first within a slot.
         tasks.sort_by(|a, b| order(a).cmp(&order(b)));
         bounded(ListTasksResponse {
             tasks,
@@ -153,7 +153,7 @@ mod tests {
     use swarm_store::testing::{self, create};
     use tonic::Code;
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn task(id: &str, service_id: &str, service: &str, slot: u64) -> Task {
@@ -172,16 +172,16 @@ mod tests {
 
     #[tokio::test]
     async fn lists_are_sorted_by_service_and_slot_and_filtered() {
-        let bench = Bench::new();
-        let web = bench.create_service(service_spec("web")).await.unwrap();
-        let api = bench.create_service(service_spec("api")).await.unwrap();
-        bench.write([
+        let fixture = Fixture::new();
+        let web = fixture.create_service(service_spec("web")).await.unwrap();
+        let api = fixture.create_service(service_spec("api")).await.unwrap();
+        fixture.write([
             create(task("t3", &web.id, "web", 2)),
             create(task("t2", &web.id, "web", 1)),
             create(task("t1", &api.id, "api", 10)),
         ]);
         let list = async |request: ListTasksRequest| -> Vec<String> {
-            let tasks = bench.control.list_tasks(request).await.unwrap().tasks;
+            let tasks = fixture.control.list_tasks(request).await.unwrap().tasks;
             tasks.iter().map(task_short_name).collect()
         };
         let all = list(ListTasksRequest::default()).await;
@@ -205,7 +205,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(list(named).await, ["web.2"]);
-        let missing = bench
+        let missing = fixture
             .control
             .list_tasks(ListTasksRequest {
                 nodes: vec!["nowhere".to_owned()],
@@ -221,18 +221,18 @@ mod tests {
 
     #[tokio::test]
     async fn pages_hold_each_task_once_with_and_without_an_index() {
-        let bench = Bench::new();
-        let web = bench.create_service(service_spec("web")).await.unwrap();
-        let api = bench.create_service(service_spec("api")).await.unwrap();
+        let fixture = Fixture::new();
+        let web = fixture.create_service(service_spec("web")).await.unwrap();
+        let api = fixture.create_service(service_spec("api")).await.unwrap();
         let ids: Vec<String> = (0..9).map(|number| format!("t{number}")).collect();
         for (id, number) in ids.iter().zip(1..) {
-            // In the order of their IDs, tasks of the two alternate.
+            // In ID order, the tasks of the two services alternate.
             let (service_id, name) = if number % 2 == 0 {
                 (&web.id, "web")
             } else {
                 (&api.id, "api")
             };
-            bench.write([create(task(id, service_id, name, number))]);
+            fixture.write([create(task(id, service_id, name, number))]);
         }
         let both = vec!["web".to_owned(), "api".to_owned()];
         for services in [Vec::new(), both] {
@@ -243,7 +243,7 @@ mod tests {
             };
             let mut pages = Vec::new();
             loop {
-                let page = bench.control.list_tasks(request.clone()).await.unwrap();
+                let page = fixture.control.list_tasks(request.clone()).await.unwrap();
                 let mut ids: Vec<String> = page.tasks.into_iter().map(|task| task.id).collect();
                 ids.sort();
                 pages.push(ids);

@@ -1,4 +1,4 @@
-//! A Control API on a raft group of one, and short ways to ask it.
+//! Test fixture: a Control API on a single-member Raft group, with request helpers.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,13 +16,13 @@ use tonic::Status;
 
 use super::Control;
 
-pub(super) struct Bench {
+pub(super) struct Fixture {
     pub(super) consensus: Arc<LocalConsensus>,
     pub(super) control: Control,
 }
 
-impl Bench {
-    /// With a cluster that has a root and tokens.
+impl Fixture {
+    /// Creates a cluster with a root CA and join tokens.
     pub(super) fn new() -> Self {
         let consensus = LocalConsensus::new();
         let control = Control::new(
@@ -32,9 +32,9 @@ impl Bench {
             CancellationToken::new(),
             swarm_raft::Threads::Callers,
         );
-        let bench = Self { consensus, control };
-        bench.write([create(cluster("c1"))]);
-        bench
+        let fixture = Self { consensus, control };
+        fixture.write([create(cluster("c1"))]);
+        fixture
     }
 
     pub(super) fn write(&self, actions: impl IntoIterator<Item = StoreAction>) {
@@ -47,7 +47,7 @@ impl Bench {
         Ok(response.service.expect("a created service is returned"))
     }
 
-    /// Every object with its version: what must not change when something is refused.
+    /// Returns every object with its version, to check that a rejected request changed nothing.
     pub(super) fn objects(&self) -> Vec<Object> {
         let state = self.consensus.store().state();
         state.objects().map(|object| (&object).into()).collect()

@@ -5,8 +5,8 @@ use tonic::Code;
 use super::*;
 
 #[test]
-fn what_was_written_and_is_gone_already_is_not_said_to_be_unwritten() {
-    // Somebody may have read it meanwhile: "not found" would say that this never was.
+fn an_object_removed_right_after_its_write_is_not_reported_as_not_found() {
+    // Another client may have read the object, and "not found" would imply that it never existed.
     let gone = written::<Service>(None, "service", "s1").unwrap_err();
     assert_eq!(gone.code(), Code::Unknown, "{gone}");
     let never = found::<Service>(None, "service", "s1").unwrap_err();

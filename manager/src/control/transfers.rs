@@ -1,8 +1,8 @@
 //! Bounds the memory and the CPU time of `GetFile` requests.
 //!
-//! A node has one response in flight. Requests that expand templates or return large files also need one of the manager's
-//! slots. Both queues are first in, first out. Starts one timer for each large response, which ends with it or after
-//! [`TRANSFER_SEND_MAX`].
+//! A node has one response in flight. Requests that expand templates or return large files also
+//! need one of the manager's slots. Both queues are first in, first out. Starts one timer for each
+//! large response, which ends with it or after [`TRANSFER_SEND_MAX`].
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,9 +17,9 @@ use tonic::Status;
 
 use crate::timing::{TRANSFER_SEND_MAX, TRANSFER_WAIT_MAX};
 
-/// Bytes of a file that is sent without a slot.
+/// Maximum size in bytes of a file that is sent without a slot.
 pub(super) const SMALL_FILE_MAX: usize = 64 << 10;
-/// Responses that are being expanded, or are large and not sent yet.
+/// Maximum number of responses that are being expanded, or are large and not yet sent.
 const SLOTS: usize = 4;
 
 /// The `GetFile` requests of one manager.
@@ -30,11 +30,11 @@ pub(super) struct Transfers {
     nodes: Mutex<HashMap<NodeId, Weak<Semaphore>>>,
 }
 
-/// One request's turn. It must be kept until the response has been sent.
+/// The permits of one request. Must be held until the response has been sent.
 #[derive(Debug)]
 pub(super) struct Transfer {
     _node: OwnedSemaphorePermit,
-    /// The end of its wait for a slot.
+    /// The deadline for acquiring a slot.
     deadline: Instant,
     /// Frees the slot of a large response when dropped.
     _slot: Option<oneshot::Sender<()>>,
@@ -49,7 +49,8 @@ impl Transfers {
         }
     }
 
-    /// Waits until the node's earlier responses are sent. Fails with `Unavailable` after [`TRANSFER_WAIT_MAX`].
+    /// Waits until the node's earlier responses are sent. Fails with `Unavailable` after
+    /// [`TRANSFER_WAIT_MAX`].
     pub(super) async fn begin(&self, node: &NodeId) -> Result<Transfer, Status> {
         let deadline = Instant::now() + TRANSFER_WAIT_MAX;
         let busy = "this node has not read the manager's previous response";
@@ -75,8 +76,8 @@ impl Transfers {
         queue
     }
 
-    /// Waits for a slot, then runs `work` off the async workers. A large result keeps the slot until the returned transfer
-    /// is dropped, for at most [`TRANSFER_SEND_MAX`].
+    /// Waits for a slot, then runs `work` off the async workers. A large result keeps the slot
+    /// until the returned transfer is dropped, for at most [`TRANSFER_SEND_MAX`].
     pub(super) async fn prepare(
         &self,
         transfer: Transfer,
@@ -84,7 +85,7 @@ impl Transfers {
     ) -> Result<(Bytes, Transfer), Status> {
         let busy = "the manager is busy sending secrets and configs to other nodes";
         let slot = acquire(Arc::clone(&self.slots), transfer.deadline, busy).await?;
-        // The permits go with the work, which continues if the request is cancelled.
+        // Move the permits into the work, which continues if the request is cancelled.
         let work = async move {
             let data = work()?;
             let slot = (data.len() > SMALL_FILE_MAX).then_some(slot);

@@ -1,4 +1,4 @@
-//! What nodes have measured, and the moves that even it out.
+//! Stores the nodes' resource usage reports, and serves rebalance requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,31 +13,31 @@ use tonic::Status;
 use super::Control;
 use crate::scheduler::rebalance;
 
-/// A measurement is written when it differs by a tenth from the last, and by so much: processors, memory, requests.
-/// So a cluster at rest writes nothing.
-const NOTABLE: [u64; 3] = [20_000_000, 4 << 20, 1];
-/// Bytes of one node's restricted volumes in the state. The node itself enforces the rest.
+/// Minimum changes in nano-CPUs, memory bytes and requests for which a report is written. The
+/// change must also be at least 10 %, so an idle cluster writes nothing.
+const THRESHOLDS: [u64; 3] = [20_000_000, 4 << 20, 1];
+/// Maximum bytes of one node's restricted volumes in the state. The node itself enforces the rest.
 const RESTRICTED_BYTES: usize = 64 << 10;
-/// Moves of one request.
+/// Maximum number of moves per request.
 const BUDGET_MAX: u32 = 1000;
 
-fn is_news(old: &BTreeMap<String, ServiceUsage>, new: &BTreeMap<String, ServiceUsage>) -> bool {
+fn has_changed(old: &BTreeMap<String, ServiceUsage>, new: &BTreeMap<String, ServiceUsage>) -> bool {
     old.keys().chain(new.keys()).any(|service| {
         let [old, new] = [old, new].map(|all| all.get(service).copied().unwrap_or_default());
         let [before, now] = [old, new].map(|used| used.sum.unwrap_or_default().parts());
         old.containers != new.containers
-            || (0..NOTABLE.len())
-                .any(|at| before[at].abs_diff(now[at]) >= NOTABLE[at].max(before[at] / 10))
+            || (0..THRESHOLDS.len())
+                .any(|at| before[at].abs_diff(now[at]) >= THRESHOLDS[at].max(before[at] / 10))
     })
 }
 
 impl Control {
-    pub(super) async fn take_usage(
+    pub(super) async fn store_usage(
         &self,
         mut report: UsageReport,
     ) -> Result<ReportUsageResponse, Status> {
         let state = self.consensus.store().state();
-        // A node speaks for its own tasks only.
+        // A node may report only on its own tasks.
         let own: BTreeSet<&str> = state
             .tasks_on_node(&report.node_id)
             .map(|task| task.service_id.as_str())
@@ -54,11 +54,11 @@ impl Control {
             room = room.saturating_sub(name.len() + ownership.encoded_len() + 8);
             room > 0
         });
-        let has_news = state.node(&report.node_id).is_some_and(|node| {
-            is_news(&node.usage, &report.usage)
+        let is_changed = state.node(&report.node_id).is_some_and(|node| {
+            has_changed(&node.usage, &report.usage)
                 || node.restricted_volumes != report.restricted_volumes
         });
-        if has_news && feature_level >= level::OPERATIONS {
+        if is_changed && feature_level >= level::OPERATIONS {
             let action = Some(store_action::Action::Usage(report));
             self.write(vec![StoreAction { action }]).await?;
         }
@@ -116,9 +116,9 @@ mod tests {
             });
             BTreeMap::from([("web".to_owned(), ServiceUsage { containers: 1, sum })])
         };
-        assert!(!is_news(&used(1), &used(15)));
-        assert!(!is_news(&used(1000), &used(1090)));
-        assert!(is_news(&used(1000), &used(1100)));
-        assert!(is_news(&used(0), &BTreeMap::new()));
+        assert!(!has_changed(&used(1), &used(15)));
+        assert!(!has_changed(&used(1000), &used(1090)));
+        assert!(has_changed(&used(1000), &used(1100)));
+        assert!(has_changed(&used(0), &BTreeMap::new()));
     }
 }

@@ -1,9 +1,8 @@
-//! What the Control API accepts: every check that needs nothing but the request.
+//! Stateless validation of Control API requests.
 //!
-//! Pure. Each function takes a message from outside and either returns what was
-//! parsed out of it or one sentence that names the wrong part. Sizes and counts
-//! are bounded here, so nothing behind the border has to ask again. Checks that
-//! need the cluster's state are in the noun's own file, or in apply.
+//! Pure. Each function takes an untrusted message and returns either the parsed values or an error
+//! that names the invalid part. Sizes and counts are bounded here, so later code need not check
+//! them again. Checks that need the cluster state are in each object kind's file, or in apply.
 
 mod container;
 mod file;
@@ -15,7 +14,7 @@ mod text;
 
 pub use file::file;
 pub use network::{network_spec, pools, rule};
-pub use service::{attachment, service_spec, without_effect};
+pub use service::{attachment, service_spec, ignored_options};
 
 use std::time::Duration;
 
@@ -25,13 +24,13 @@ use swarm_proto::v1::{
     BackupSchedule, ClusterSpec, NodeAvailability, NodeRole, NodeSpec, PersonRole, Rights,
 };
 
-/// A request that is refused, in one sentence for a person.
+/// A validation error, with a one-sentence message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     /// A value that is never accepted.
     #[error("{0}")]
     Argument(String),
-    /// A wish that is well-formed but that this version does not fulfil.
+    /// A well-formed value that this version does not support.
     #[error("{0}")]
     Unsupported(String),
 }
@@ -46,20 +45,21 @@ impl Invalid {
     }
 }
 
-/// Most values of a list whose members are cheap (arguments, variables).
+/// Maximum length of a list of cheap values (arguments, environment variables).
 const VALUES_MAX: usize = 4096;
-/// Most values of a list whose members cost a kernel object or a rule each.
+/// Maximum length of a list whose entries each cost a kernel object or a rule.
 const PARTS_MAX: usize = 256;
-/// Largest spec, encoded: of a service, it is part of each of its tasks; of a network, of what each node on it holds.
+/// Maximum encoded size of a spec. A service's spec is copied into each of its tasks, and a
+/// network's spec is sent to each node on the network.
 const SPEC_MAX: usize = 960 << 10;
-/// No duration in a spec is longer: ten years.
+/// Maximum duration in a spec: ten years.
 const DURATION_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Heartbeats are not rarer than this.
+/// Maximum heartbeat period.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(3600);
 /// Largest number of old tasks kept per slot.
 const TASK_HISTORY_MAX: u64 = 1000;
 
-/// A duration of a spec, or the reason why it is none.
+/// Parses an optional duration; `what` names it in errors.
 fn duration(
     what: &str,
     value: Option<&prost_types::Duration>,
@@ -82,7 +82,7 @@ fn duration(
     }
 }
 
-/// A spec that fits into a transaction with whatever else its object has.
+/// Checks that the spec leaves room in a transaction for the rest of its object.
 fn bounded(whose: &str, spec: &impl prost::Message) -> Result<(), Invalid> {
     match spec.encoded_len() {
         size if size <= SPEC_MAX => Ok(()),
@@ -92,10 +92,10 @@ fn bounded(whose: &str, spec: &impl prost::Message) -> Result<(), Invalid> {
     }
 }
 
-/// What a node's owner may set.
+/// Validates a node spec.
 ///
 /// # Errors
-/// A name, label, role or availability that is not accepted.
+/// Fails if the name, a label, the role or the availability is invalid.
 pub fn node_spec(spec: &NodeSpec) -> Result<(), Invalid> {
     bounded("node", spec)?;
     if let Some(annotations) = &spec.annotations {
@@ -111,17 +111,17 @@ pub fn node_spec(spec: &NodeSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// What a person may do.
+/// Validates a user's role and limits.
 ///
 /// # Errors
-/// The role is unknown, or the limits are of no use.
+/// Fails if the role is unknown, or if the limits are invalid or apply to an admin.
 pub fn rights(rights: &Rights) -> Result<(), Invalid> {
-    /// Every node is told of the rights of all.
+    /// Kept small, because every node receives the rights of all users.
     const BYTES_MAX: usize = 512;
     match PersonRole::try_from(rights.role) {
         Err(_) => Err(Invalid::argument(format!("unknown role {}", rights.role))),
         Ok(PersonRole::Admin) if rights.are_limited() => Err(Invalid::argument(
-            "an admin could lift any limit: give the role deploy or read",
+            "an admin cannot have limits: use the role deploy or read",
         )),
         Ok(_) if prost::Message::encoded_len(rights) > BYTES_MAX => Err(Invalid::argument(
             format!("the limits have more than {BYTES_MAX} bytes"),
@@ -130,10 +130,10 @@ pub fn rights(rights: &Rights) -> Result<(), Invalid> {
     }
 }
 
-/// When and where backups are written.
+/// Validates a backup schedule.
 ///
 /// # Errors
-/// A value is out of its range.
+/// Fails if a value is out of range.
 pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
     text::line("directory", &schedule.dir)?;
     let every = duration("time between backups", schedule.every.as_ref())?;
@@ -152,10 +152,10 @@ pub fn backup_schedule(schedule: &BackupSchedule) -> Result<(), Invalid> {
     }
 }
 
-/// The cluster's settings.
+/// Validates the cluster settings.
 ///
 /// # Errors
-/// A setting out of its range.
+/// Fails if a setting is out of range.
 pub fn cluster_spec(spec: &ClusterSpec) -> Result<(), Invalid> {
     bounded("cluster", spec)?;
     if let Some(annotations) = &spec.annotations {
@@ -170,7 +170,7 @@ pub fn cluster_spec(spec: &ClusterSpec) -> Result<(), Invalid> {
         .find(|name| !PRIVILEGES.contains(&name.as_str()))
     {
         return Err(Invalid::argument(format!(
-            "{} cannot be allowed: there is {}",
+            "{} is not a known privilege: expected one of {}",
             text::quoted(unknown),
             PRIVILEGES.join(", ")
         )));
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn specs_of_every_kind_are_bounded_in_size() {
         let labels = |bytes: usize| {
-            // Eight labels below the limit of one text.
+            // Eight labels, each below the size limit of one value.
             let value = "x".repeat(bytes / 8);
             let labels = (0..8).map(|n| (n.to_string(), value.clone())).collect();
             Some(swarm_proto::v1::Annotations {

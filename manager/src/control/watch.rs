@@ -1,8 +1,8 @@
-//! Watch: a snapshot, then every later change, in the order of the log.
+//! Watch streams: a snapshot, then every later change in log order.
 //!
-//! No loop of its own: the connection asks for the next message, and a reader
-//! that does not ask makes the store forget for it, which ends its watch. So a
-//! watch holds at most one message and one set of pointers.
+//! Starts no loops: the connection polls for the next message. If a client stops reading, the store
+//! drops the changes it missed, which ends its watch. A watch therefore holds at most one message
+//! and one set of pointers.
 
 use std::collections::{HashSet, VecDeque};
 use std::pin::Pin;
@@ -24,22 +24,22 @@ use tonic::Status;
 
 use super::{Control, redact};
 
-/// Messages are cut before they grow larger than this (one object may be larger).
+/// Maximum size of a message in bytes, unless a single object is larger.
 const CHUNK: usize = 256 << 10;
-/// Most values of one filter.
+/// Maximum number of values per filter.
 const VALUES_MAX: usize = 10_000;
-/// Watches of one user who is no admin.
+/// Maximum number of watches per non-admin user.
 const USER_WATCHES_MAX: usize = 128;
 
-/// The share of users who are no admins. It leaves a quarter of a manager's watches to admins.
+/// Returns the quota for non-admin users. It reserves a quarter of a manager's watches for admins.
 pub(super) fn user_quota() -> Quota {
     Quota::new(USER_WATCHES_MAX, super::WATCHES_MAX / 4 * 3)
 }
 
-/// What the stream of a watch is.
+/// The response stream of a watch.
 pub type MessageStream = Pin<Box<dyn Stream<Item = Result<WatchMessage, Status>> + Send>>;
 
-/// Ends with the peer's role: a watch may be older than the demotion of who asked for it.
+/// Ends the stream when the peer is no longer a manager, since a watch can outlive a demotion.
 pub(super) fn for_manager(
     messages: MessageStream,
     store: Arc<Store>,
@@ -58,7 +58,7 @@ pub(super) fn for_manager(
 impl Control {
     pub(super) async fn watch(&self, request: WatchRequest) -> Result<MessageStream, Status> {
         let filter = Filter::new(&request)?;
-        let user = self.person.as_ref().filter(|user| !user.has(Need::Admin));
+        let user = self.principal.as_ref().filter(|user| !user.has(Need::Admin));
         let share = user.map(|user| self.user_watches.acquire(&user.author.name));
         let share = share.transpose().map_err(|exceeded| {
             Status::resource_exhausted(format!(
@@ -66,7 +66,7 @@ impl Control {
             ))
         })?;
         let permit = self.watches.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted("this manager serves as many watches as it can; try another")
+            Status::resource_exhausted("this manager has reached its limit of watches; try another manager")
         })?;
         // The snapshot has everything that was committed before the call.
         let read = self.state().await?;
@@ -121,7 +121,7 @@ struct Watcher {
     snapshot: VecDeque<AnyObject>,
     snapshot_index: u64,
     snapshot_done: bool,
-    /// The pieces of one large log entry.
+    /// The unsent messages of the current log entry.
     outgoing: VecDeque<WatchMessage>,
     stopping: CancellationToken,
     _permit: OwnedSemaphorePermit,
@@ -152,9 +152,9 @@ impl Watcher {
         }
     }
 
-    /// The next piece of the snapshot; the one after the last says that it is complete.
+    /// Returns the next chunk of the snapshot, or after the last chunk the end-of-snapshot marker.
     fn next_of_snapshot(&mut self) -> WatchMessage {
-        // The index is that of a resume, and the snapshot can only be resumed when it is complete.
+        // The index stays 0: clients resume from it, and a partial snapshot cannot be resumed.
         let mut message = WatchMessage::default();
         let mut size = 0;
         while let Some(object) = self.snapshot.front() {
@@ -178,7 +178,7 @@ impl Watcher {
     }
 }
 
-/// The events of one log entry, in pieces. Only the last brings the watcher to the entry's index.
+/// Splits the events of one log entry into messages. Only the last carries the entry's index.
 fn cut(
     events: impl Iterator<Item = WatchEvent>,
     before: u64,
@@ -212,14 +212,15 @@ fn cut(
 fn ended(error: WatchError) -> Status {
     match error {
         WatchError::Lagged { after } => Status::aborted(format!(
-            "the watch was too slow: changes after {after} are no longer remembered; \
+            "the watch was too slow: changes after {after} are no longer available; \
              start again from a snapshot"
         )),
         WatchError::Closed => Status::unavailable("the manager is stopping"),
     }
 }
 
-/// The object as callers may see it: without keys, tokens and credentials. Empty if nobody is told of it.
+/// Converts an object for clients, without keys, tokens and credentials. Internal objects become
+/// empty.
 #[must_use]
 pub fn shown(object: &AnyObject) -> Object {
     let mut object = object.into();
@@ -227,7 +228,7 @@ pub fn shown(object: &AnyObject) -> Object {
     object
 }
 
-/// Which objects a watch is about.
+/// The selection of objects that a watch reports.
 struct Filter {
     kinds: HashSet<i32>,
     ids: HashSet<String>,
@@ -243,7 +244,7 @@ impl Filter {
         ] {
             if number > VALUES_MAX {
                 return Err(Status::invalid_argument(format!(
-                    "{number} values of {what} are more than {VALUES_MAX}"
+                    "{what} has {number} values, more than {VALUES_MAX}"
                 )));
             }
         }
@@ -262,7 +263,7 @@ impl Filter {
     }
 
     fn kind(&self, kind: ObjectKind) -> bool {
-        // Nobody is told of these: they may have secrets in them.
+        // Never report these internal objects: they may contain secrets.
         !matches!(kind, ObjectKind::StackRevision | ObjectKind::StagedPart)
             && (self.kinds.is_empty() || self.kinds.contains(&i32::from(kind)))
     }
@@ -275,7 +276,7 @@ impl Filter {
         self.service_ids.is_empty() || self.service_ids.contains(id)
     }
 
-    /// What of the state the watch is about: kinds in the order in which objects refer to each other.
+    /// Returns the matching objects, with kinds ordered so that referenced objects come first.
     fn snapshot(&self, state: &State) -> VecDeque<AnyObject> {
         let kinds = KINDS.iter().filter(|kind| self.kind(**kind));
         let objects = kinds.flat_map(|kind| -> Box<dyn Iterator<Item = AnyObject>> {
@@ -289,7 +290,7 @@ impl Filter {
         objects.filter(|object| self.id(object.id())).collect()
     }
 
-    /// The event as the watcher sees it; `None` when it is not about it.
+    /// Converts a store event for the client; `None` if the filter excludes it.
     fn event(&self, event: &Event) -> Option<WatchEvent> {
         if !self.kind(event.kind()) || !self.id(event.id()) {
             return None;
@@ -321,7 +322,7 @@ mod tests {
     use swarm_store::testing::{create, network, node, remove, report, task};
     use tonic::Code;
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     fn names(message: &WatchMessage) -> Vec<(WatchAction, String)> {
@@ -335,7 +336,7 @@ mod tests {
             .collect()
     }
 
-    /// Everything up to and with the message that says the snapshot is complete.
+    /// Reads all messages up to and including the end-of-snapshot marker.
     async fn snapshot(stream: &mut MessageStream) -> Vec<WatchMessage> {
         let mut messages = Vec::new();
         loop {
@@ -354,26 +355,26 @@ mod tests {
 
     #[tokio::test]
     async fn a_watch_is_a_snapshot_then_every_change_in_order() {
-        let bench = Bench::new();
-        bench.write([create(node("w1", "10.9.0.1"))]);
+        let fixture = Fixture::new();
+        fixture.write([create(node("w1", "10.9.0.1"))]);
         let request = WatchRequest {
             kinds: vec![ObjectKind::Node.into()],
             ..Default::default()
         };
-        let mut stream = bench.control.watch(request).await.unwrap();
+        let mut stream = fixture.control.watch(request).await.unwrap();
         let snapshot = snapshot(&mut stream).await;
         assert_eq!(
             names(&snapshot[0]),
             [(WatchAction::Snapshot, "w1".to_owned())]
         );
         let start = snapshot.last().unwrap().index;
-        assert_eq!(start, bench.consensus.store().state().index());
+        assert_eq!(start, fixture.consensus.store().state().index());
 
-        bench.write([
+        fixture.write([
             create(node("w2", "10.9.0.2")),
             create(network("n1", "net", "")),
         ]);
-        bench.write([remove(ObjectKind::Node, "w1")]);
+        fixture.write([remove(ObjectKind::Node, "w1")]);
         let first = next(&mut stream).await;
         assert_eq!(names(&first), [(WatchAction::Create, "w2".to_owned())]);
         assert_eq!(first.index, start + 1);
@@ -381,27 +382,27 @@ mod tests {
         assert_eq!(names(&second), [(WatchAction::Remove, "w1".to_owned())]);
         assert!(stream.next().now_or_never().is_none());
 
-        // Resumed after the first change, the second comes again and nothing else.
+        // A watch resumed after the first change receives only the second.
         let request = WatchRequest {
             kinds: vec![ObjectKind::Node.into()],
             resume_from: first.index,
             ..Default::default()
         };
-        let mut resumed = bench.control.watch(request).await.unwrap();
+        let mut resumed = fixture.control.watch(request).await.unwrap();
         assert_eq!(next(&mut resumed).await, second);
         assert!(resumed.next().now_or_never().is_none());
     }
 
     #[tokio::test]
     async fn a_large_snapshot_comes_in_pieces() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         for at in 0..10 {
             let mut spec = service_spec(&format!("s{at}"));
             let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
             container.args = vec!["x".repeat(100 << 10)];
-            bench.create_service(spec).await.unwrap();
+            fixture.create_service(spec).await.unwrap();
         }
-        let mut stream = bench.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
         let pieces = snapshot(&mut stream).await;
         assert!(pieces.len() > 5);
         assert!(pieces.iter().all(|piece| piece.encoded_len() <= CHUNK + 64));
@@ -411,10 +412,10 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_of_other_services_are_left_out() {
-        let bench = Bench::new();
-        let web = bench.create_service(service_spec("web")).await.unwrap();
-        let api = bench.create_service(service_spec("api")).await.unwrap();
-        bench.write([
+        let fixture = Fixture::new();
+        let web = fixture.create_service(service_spec("web")).await.unwrap();
+        let api = fixture.create_service(service_spec("api")).await.unwrap();
+        fixture.write([
             create(task("t1", &web.id, &[])),
             create(task("t2", &api.id, &[])),
         ]);
@@ -423,11 +424,11 @@ mod tests {
             service_ids: vec![web.id.clone()],
             ..Default::default()
         };
-        let mut stream = bench.control.watch(request).await.unwrap();
+        let mut stream = fixture.control.watch(request).await.unwrap();
         let found = snapshot(&mut stream).await;
         assert_eq!(names(&found[0]), [(WatchAction::Snapshot, "t1".to_owned())]);
-        bench.write([report("t2", TaskState::Running, 1)]);
-        bench.write([report("t1", TaskState::Running, 1)]);
+        fixture.write([report("t2", TaskState::Running, 1)]);
+        fixture.write([report("t1", TaskState::Running, 1)]);
         assert_eq!(
             names(&next(&mut stream).await),
             [(WatchAction::Update, "t1".to_owned())]
@@ -436,25 +437,25 @@ mod tests {
 
     #[tokio::test]
     async fn no_secret_is_in_any_message() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let mut spec = service_spec("web");
         let container = spec.task.as_mut().unwrap().container.as_mut().unwrap();
         container.pull_auth = Some(RegistryAuth {
             password: "hunter2".to_owned(),
             ..Default::default()
         });
-        let mut stream = bench.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
         let mut messages = snapshot(&mut stream).await;
-        let web = bench.create_service(spec.clone()).await.unwrap();
+        let web = fixture.create_service(spec.clone()).await.unwrap();
         let mut made = task("t1", &web.id, &[]);
         made.spec = spec.task;
-        bench.write([create(made)]);
-        bench.write([remove(ObjectKind::Service, &web.id)]);
+        fixture.write([create(made)]);
+        fixture.write([remove(ObjectKind::Service, &web.id)]);
         for _ in 0..3 {
             messages.push(next(&mut stream).await);
         }
         messages.extend(
-            snapshot(&mut bench.control.watch(WatchRequest::default()).await.unwrap()).await,
+            snapshot(&mut fixture.control.watch(WatchRequest::default()).await.unwrap()).await,
         );
         let text = format!("{messages:?}");
         assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"));
@@ -463,8 +464,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_index_that_is_not_known_is_out_of_range() {
-        let bench = Bench::new();
-        let error = bench
+        let fixture = Fixture::new();
+        let error = fixture
             .control
             .watch(WatchRequest {
                 resume_from: 1 << 40,
@@ -477,13 +478,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watcher_that_missed_changes_is_told_to_start_again() {
-        let bench = Bench::new();
-        let mut stream = bench.control.watch(WatchRequest::default()).await.unwrap();
+    async fn a_watch_that_missed_changes_is_aborted() {
+        let fixture = Fixture::new();
+        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
         snapshot(&mut stream).await;
-        let state = bench.consensus.store().state();
-        // As when a snapshot of the leader is installed.
-        bench
+        let state = fixture.consensus.store().state();
+        // Simulate the installation of a snapshot from the leader.
+        fixture
             .consensus
             .store()
             .replace(state.at_index(state.index() + 10));
@@ -494,15 +495,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_ends_when_who_asked_for_it_is_no_manager_any_more() {
-        let bench = Bench::new();
+    async fn a_watch_ends_when_its_caller_is_demoted() {
+        let fixture = Fixture::new();
         let with_role = |role: NodeRole| Node {
             role: role.into(),
             ..node("m2", "10.0.0.2")
         };
-        bench.write([create(with_role(NodeRole::Manager))]);
-        let messages = bench.control.watch(WatchRequest::default()).await.unwrap();
-        let store = bench.consensus.store().clone();
+        fixture.write([create(with_role(NodeRole::Manager))]);
+        let messages = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let store = fixture.consensus.store().clone();
         let peer = PeerIdentity {
             node_id: "m2".into(),
             role: NodeRole::Manager,
@@ -515,24 +516,24 @@ mod tests {
             role: NodeRole::Worker.into(),
             ..(**store.state().node("m2").unwrap()).clone()
         };
-        bench.write([swarm_store::testing::update(demoted)]);
+        fixture.write([swarm_store::testing::update(demoted)]);
         let error = stream.next().await.unwrap().unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied);
     }
 
     #[tokio::test]
     async fn watches_end_when_the_manager_stops_and_are_bounded() {
-        let bench = Bench::new();
-        let mut stream = bench.control.watch(WatchRequest::default()).await.unwrap();
+        let fixture = Fixture::new();
+        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
         snapshot(&mut stream).await;
         let others: Vec<_> = futures::future::join_all(
-            (1..super::super::WATCHES_MAX).map(|_| bench.control.watch(WatchRequest::default())),
+            (1..super::super::WATCHES_MAX).map(|_| fixture.control.watch(WatchRequest::default())),
         )
         .await;
         assert!(others.iter().all(Result::is_ok));
-        let refused = bench.control.watch(WatchRequest::default()).await;
+        let refused = fixture.control.watch(WatchRequest::default()).await;
         assert_eq!(refused.err().unwrap().code(), Code::ResourceExhausted);
-        bench.control.stopping.cancel();
+        fixture.control.stopping.cancel();
         let error = stream.next().await.unwrap().unwrap_err();
         assert_eq!(error.code(), Code::Unavailable);
     }
@@ -540,14 +541,14 @@ mod tests {
     #[tokio::test]
     async fn one_user_cannot_take_all_watches() {
         use swarm_proto::v1::{PersonRole, control_server};
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let watch = async |name: &str, role: PersonRole| {
             let mut user = swarm_identity::Person::admin(name);
             user.rights.set_role(role);
             let mut request = tonic::Request::new(WatchRequest::default());
             let info = swarm_identity::ConnectionInfo::local(Arc::new(user));
             request.extensions_mut().insert(info);
-            control_server::Control::watch(&bench.control, request).await
+            control_server::Control::watch(&fixture.control, request).await
         };
         let mut held = Vec::new();
         for name in ["a", "b", "c", "d", "e", "f"] {

@@ -1,20 +1,20 @@
-//! Follows the store and hands every session its part of each change.
+//! Follows the store and sends every session its part of each change.
 //!
-//! One loop owns the registry of sessions. A batch of changes is worked out
-//! once; only sessions that it concerns are touched. When the store has gone on
-//! further than it remembers (or got a snapshot), two states are compared instead.
+//! One loop owns the session registry. It computes a batch of changes once and touches only the
+//! affected sessions. If the loop falls behind the store's change history, or the store installs a
+//! snapshot, it compares the two states instead.
 //!
-//! A session has one update on its way at a time, and all sessions together have so many bytes (`Window`): what a
-//! change means for thousands of nodes is made and sent as fast as it is taken, so that heartbeats and requests never
-//! wait behind all of it. What happens meanwhile is not queued: when it is a session's turn it gets the difference
-//! between the state that its node was told of and the newest one. So the more there is to do, the more
-//! goes together. Nodes whose own tasks have changed go first. A session that is slow has its
-//! place for a moment only, and nothing here waits for it.
+//! A session has at most one update in flight, and all sessions share a byte budget (`Window`). A
+//! change that affects thousands of nodes is thus encoded and sent only as fast as agents take it,
+//! and heartbeats and requests never wait behind all of it. Later changes are not queued: a session
+//! that is served gets the difference between the state it last received and the newest one, so
+//! batches grow with the load. Nodes whose own tasks changed go first. A slow session's reservation
+//! expires, and the hub never waits for it.
 
 mod queue;
 mod window;
 
-mod museum;
+mod injected_bug;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -28,52 +28,52 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::queue::{NextTurn, Queued, Turns, What};
-use self::window::{Window, WindowPlace};
+use self::queue::{NextPass, Queued, UpdateQueue, ChangeKind};
+use self::window::{Window, Reservation};
 use super::assignments::{CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables};
-use super::liveness::Hearing;
+use super::liveness::LeaderContact;
 use crate::timing::CHANGES_PAUSE;
 
-/// The one update on its way to a session, and acknowledgements of reports.
+/// Capacity of a session's queue: its one update in flight, plus acknowledgements of reports.
 const SESSION_QUEUE: usize = 32;
-/// Sessions that wait to be registered.
+/// Capacity of the queue of commands from sessions.
 const COMMANDS: usize = 256;
-/// Sessions that are given their updates before others have their turn on this thread.
-const TURN: usize = 32;
-/// Events after which no more are worked out together.
+/// Number of sessions that are served before the loop yields.
+const SESSIONS_PER_PASS: usize = 32;
+/// Number of events after which a batch of changes is closed.
 const EVENTS: usize = 2048;
-/// Sessions that are told while it is doubtful that a leader hears this manager.
-const DOUBTFUL: usize = 50;
-/// Commands that are obeyed together.
-const COMMANDS_TOGETHER: usize = 64;
+/// Number of sessions that are told to reconnect while contact with the leader is uncertain.
+const UNCERTAIN_SESSIONS: usize = 50;
+/// Maximum number of commands handled in one batch.
+const COMMAND_BATCH: usize = 64;
 
-/// Something for a session to send.
+/// An item for a session to send to its agent.
 #[derive(Debug)]
 pub(super) enum Update {
-    /// The node's set, or a change to it.
+    /// The node's complete set, or a change to it.
     Assignments {
-        /// The revision that the change starts from; the whole set has none.
+        /// The revision that the change starts from; `None` for the complete set.
         applies_to: Option<u64>,
         results_in: u64,
-        /// First, and then
+        /// Table changes, applied before `own`.
         shared: Vec<CommonChanges>,
         own: Vec<AssignmentChange>,
     },
-    /// The node itself or the managers have changed.
+    /// New information about the node, the managers or the cluster.
     Info(Box<SessionInfo>),
-    /// Committed up to this sequence.
+    /// Status reports are committed up to this sequence number.
     StatusAck(u64),
 }
 
-/// A session as it is registered.
+/// The channels of a registered session.
 #[derive(Debug)]
 pub(super) struct Registered {
-    /// As of the complete set; changes follow.
+    /// The session information as of the complete set; changes follow as updates.
     pub(super) info: Option<Box<SessionInfo>>,
     pub(super) updates: mpsc::Receiver<Update>,
-    /// For what else goes to the session, in order with the rest.
+    /// The sender for `updates`, so that acknowledgements stay in order with the rest.
     pub(super) queue: mpsc::Sender<Update>,
-    /// Why the hub ends the session.
+    /// Receives the reason when the hub ends the session.
     pub(super) ended: oneshot::Receiver<Status>,
 }
 
@@ -83,12 +83,12 @@ enum Command {
         session_id: SessionId,
         reply: oneshot::Sender<Registered>,
     },
-    /// What the session was given is on its way.
+    /// The session has sent its update.
     Ready {
         node_id: NodeId,
         session_id: SessionId,
     },
-    /// The agent has acknowledged what the session was given last.
+    /// The agent has acknowledged the session's last update.
     Settled {
         node_id: NodeId,
         session_id: SessionId,
@@ -99,7 +99,7 @@ enum Command {
     },
 }
 
-/// Where sessions register.
+/// The handle through which sessions send commands to the hub's loop.
 #[derive(Clone, Debug)]
 pub(super) struct Hub {
     commands: mpsc::Sender<Command>,
@@ -124,7 +124,8 @@ impl Hub {
         registered.await.map_err(|_| stopping())
     }
 
-    /// The session has sent its update, which was no acknowledgement: it can have another.
+    /// Reports that the session has sent its update and can take another. Not called for
+    /// acknowledgements.
     pub(super) async fn ready(&self, node_id: NodeId, session_id: SessionId) {
         let command = Command::Ready {
             node_id,
@@ -133,7 +134,7 @@ impl Hub {
         self.send(command).await;
     }
 
-    /// The agent has what the session has sent.
+    /// Reports that the agent has acknowledged the session's last update.
     pub(super) async fn settled(&self, node_id: NodeId, session_id: SessionId) {
         let command = Command::Settled {
             node_id,
@@ -147,7 +148,7 @@ impl Hub {
         let _ = self.commands.send(command).await;
     }
 
-    /// The session is over.
+    /// Unregisters the session.
     pub(super) async fn close(&self, node_id: NodeId, session_id: SessionId) {
         let command = Command::Close {
             node_id,
@@ -157,28 +158,28 @@ impl Hub {
     }
 }
 
-/// The registry and its loop.
+/// Creates the hub. Returns its handle and its loop.
 pub(super) fn hub(
     consensus: Arc<dyn Consensus>,
-    hearing: watch::Receiver<Hearing>,
+    leader_contact: watch::Receiver<LeaderContact>,
     cancel: CancellationToken,
 ) -> (Hub, impl Future<Output = ()> + Send) {
     let (commands, received) = mpsc::channel(COMMANDS);
     let (state, watch) = consensus.store().watch();
     let registry = Registry {
         managers: managers_of(&state),
-        hearing: *hearing.borrow(),
+        leader_contact: *leader_contact.borrow(),
         state,
         sessions: HashMap::new(),
         holders: HashMap::new(),
         tables: Tables::default(),
         journal: Journal::default(),
         window: Window::default(),
-        due: Turns::default(),
+        due: UpdateQueue::default(),
     };
     (
         Hub { commands },
-        run(consensus, registry, watch, received, hearing, cancel),
+        run(consensus, registry, watch, received, leader_contact, cancel),
     )
 }
 
@@ -187,35 +188,36 @@ async fn run(
     mut registry: Registry,
     mut watch: Watch,
     mut commands: mpsc::Receiver<Command>,
-    mut hearing: watch::Receiver<Hearing>,
+    mut leader_contact: watch::Receiver<LeaderContact>,
     cancel: CancellationToken,
 ) {
-    // No change is looked at before, while sessions wait for their turn.
-    let mut rested = Instant::now();
+    // While sessions are queued, store changes are not read before this time.
+    let mut paused_until = Instant::now();
     loop {
         let waiting = registry.serve(Instant::now());
         let pause = match waiting {
-            NextTurn::Nobody => None,
-            _ => Some(rested),
+            NextPass::Idle => None,
+            _ => Some(paused_until),
         };
         tokio::select! {
             () = cancel.cancelled() => return,
             command = commands.recv() => match command {
                 Some(command) => {
-                    registry.obey(command);
-                    // Those that are ready together often miss the same.
-                    for _ in 1..COMMANDS_TOGETHER {
+                    registry.handle(command);
+                    // Batch commands: sessions that become ready together often need the same
+                    // delta.
+                    for _ in 1..COMMAND_BATCH {
                         match commands.try_recv() {
-                            Ok(command) => registry.obey(command),
+                            Ok(command) => registry.handle(command),
                             Err(_) => break,
                         }
                     }
                 }
                 None => return,
             },
-            Ok(()) = hearing.changed() => {
-                let hearing = *hearing.borrow_and_update();
-                registry.stand(hearing);
+            Ok(()) = leader_contact.changed() => {
+                let leader_contact = *leader_contact.borrow_and_update();
+                registry.set_leader_contact(leader_contact);
             }
             change = next_after(pause, &mut watch) => {
                 let changes = change.and_then(|first| watch.drain(first, EVENTS));
@@ -224,21 +226,21 @@ async fn run(
                     Err(WatchError::Lagged { .. }) => watch = registry.catch_up(consensus.store()),
                     Err(WatchError::Closed) => return,
                 }
-                rested = Instant::now() + CHANGES_PAUSE;
+                paused_until = Instant::now() + CHANGES_PAUSE;
             }
-            () = turn(waiting) => {}
+            () = next_pass(waiting) => {}
         }
-        // Sessions and requests have the same threads, and are to have their turn.
+        // Yield to the sessions and requests that share this thread.
         tokio::task::yield_now().await;
     }
 }
 
-/// Returns when sessions that wait can have their turn.
-async fn turn(waiting: NextTurn) {
+/// Waits until queued sessions can be served.
+async fn next_pass(waiting: NextPass) {
     match waiting {
-        NextTurn::Nobody => std::future::pending().await,
-        NextTurn::Next => {}
-        NextTurn::Until(time) => tokio::time::sleep_until(time).await,
+        NextPass::Idle => std::future::pending().await,
+        NextPass::Now => {}
+        NextPass::Until(time) => tokio::time::sleep_until(time).await,
     }
 }
 
@@ -250,45 +252,45 @@ async fn next_after(time: Option<Instant>, watch: &mut Watch) -> Result<Change, 
 }
 
 struct Registry {
-    /// What all sets are true of.
+    /// The newest state that the hub has processed.
     state: Arc<State>,
     /// All managers in that state.
     managers: Vec<ManagerPeer>,
-    /// Whether a leader hears this manager.
-    hearing: Hearing,
+    /// This manager's contact with the leader.
+    leader_contact: LeaderContact,
     sessions: HashMap<NodeId, Subscriber>,
-    /// Nodes with a session that hold each network.
+    /// For each network, the nodes that have it and a session here.
     holders: HashMap<NetworkId, BTreeSet<NodeId>>,
-    /// As they are in that state.
+    /// Cached tables as of `state`.
     tables: Tables,
-    /// What has led to that state.
+    /// The recent changes that led to `state`.
     journal: Journal,
     window: Window,
-    due: Turns,
+    due: UpdateQueue,
 }
 
 struct Subscriber {
     session_id: SessionId,
     set: NodeAssignments,
-    /// Revision that was sent last.
+    /// The last revision sent.
     revision: u64,
-    /// It has an update that it has not sent yet.
+    /// Whether the session has an update that it has not sent yet.
     sending: bool,
-    /// What has happened since the state that the set is true of, if that is not the newest.
+    /// The changes that the session has missed; `None` if it is up to date.
     behind: Option<Missed>,
-    /// Its place in the window.
-    place: Option<WindowPlace>,
+    /// The session's reservation in the window.
+    reservation: Option<Reservation>,
     queued: Queued,
-    /// It is to be told of its node and the managers,
-    uninformed: bool,
-    /// among that, that no leader hears this one.
+    /// Whether a [`SessionInfo`] update is pending.
+    info_pending: bool,
+    /// Whether the session is told that this manager has no contact with a leader.
     leaderless: bool,
     queue: mpsc::Sender<Update>,
     end: oneshot::Sender<Status>,
 }
 
 impl Registry {
-    fn obey(&mut self, command: Command) {
+    fn handle(&mut self, command: Command) {
         match command {
             Command::Open {
                 node_id,
@@ -305,7 +307,7 @@ impl Registry {
             } => {
                 let entry = self.sessions.get_mut(&node_id);
                 if let Some(entry) = entry.filter(|entry| entry.session_id == session_id) {
-                    self.window.take_back(&mut entry.place);
+                    self.window.release_reservation(&mut entry.reservation);
                 }
             }
             Command::Close {
@@ -327,7 +329,7 @@ impl Registry {
         self.end(
             &node_id,
             Status::aborted(
-                "a newer session of this node has begun; if that goes on, another machine has a copy of this one's /var/lib/swarm: there, stop swarmd and empty that directory",
+                "a newer session of this node has begun; if this keeps happening, another machine has a copy of this node's /var/lib/swarm: stop swarmd there and empty that directory",
             ),
         );
         let (queue, updates) = mpsc::channel(SESSION_QUEUE);
@@ -346,15 +348,15 @@ impl Registry {
             revision: self.state.index(),
             sending: true,
             behind: None,
-            place: None,
+            reservation: None,
             queued: Queued::default(),
-            uninformed: false,
-            leaderless: self.sessions.len() < told(self.hearing),
+            info_pending: false,
+            leaderless: self.sessions.len() < leaderless_sessions(self.leader_contact),
             queue: queue.clone(),
             end,
         };
         let bytes = complete.encoded_len();
-        // The queue is empty: it fits.
+        // Cannot fail: the queue is empty.
         let _ = queue.try_send(Update::Assignments {
             applies_to: None,
             results_in: entry.revision,
@@ -369,20 +371,20 @@ impl Registry {
         };
         if reply.send(registered).is_ok() {
             self.window
-                .give(&node_id, &mut entry.place, bytes, Instant::now());
+                .reserve(&node_id, &mut entry.reservation, bytes, Instant::now());
             self.sessions.insert(node_id, entry);
         } else {
-            // Nobody waits for it any more.
+            // The session was cancelled before it was registered.
             for network in entry.set.networks() {
                 release(&mut self.holders, network, &node_id);
             }
         }
     }
 
-    /// Takes a session out of the registry.
+    /// Removes a session from the registry.
     fn forget(&mut self, node_id: &NodeId) -> Option<Subscriber> {
         let mut entry = self.sessions.remove(node_id)?;
-        self.window.take_back(&mut entry.place);
+        self.window.release_reservation(&mut entry.reservation);
         for network in entry.set.networks() {
             release(&mut self.holders, network, node_id);
         }
@@ -391,12 +393,12 @@ impl Registry {
 
     fn end(&mut self, node_id: &NodeId, why: Status) {
         if let Some(entry) = self.forget(node_id) {
-            // It may have ended by itself meanwhile.
+            // The session may already have ended.
             let _ = entry.end.send(why);
         }
     }
 
-    /// Takes in what has changed. Those that it concerns get a turn.
+    /// Processes store changes and queues the affected sessions.
     fn follow(&mut self, changes: &[Change]) {
         let prior = self.state.clone();
         let Some(delta) = Delta::new(&prior, changes) else {
@@ -406,36 +408,36 @@ impl Registry {
         self.journal.push(&prior, &delta);
         self.tables.forget(&delta);
         for node_id in delta.nodes() {
-            self.miss(node_id, &prior, &delta, What::Own);
+            self.miss(node_id, &prior, &delta, ChangeKind::Own);
         }
         for network in delta.networks() {
             let Some(holders) = self.holders.remove(network) else {
                 continue;
             };
             for node_id in &holders {
-                self.miss(node_id, &prior, &delta, What::Tables);
+                self.miss(node_id, &prior, &delta, ChangeKind::Tables);
             }
             self.holders.insert(network.clone(), holders);
         }
         self.inform(&prior, changes);
     }
 
-    /// Has a session told of a delta that concerns it when it is its turn.
-    fn miss(&mut self, node_id: &NodeId, prior: &Arc<State>, delta: &Delta, what: What) {
+    /// Records that a delta affects the node, and queues its session.
+    fn miss(&mut self, node_id: &NodeId, prior: &Arc<State>, delta: &Delta, kind: ChangeKind) {
         let Some(entry) = self.sessions.get_mut(node_id) else {
             return;
         };
         let behind = &mut entry.behind;
         let missed = behind.get_or_insert_with(|| Missed::since(prior.clone()));
-        if what == What::Own {
+        if kind == ChangeKind::Own {
             missed.add(delta, node_id);
         }
         if !entry.sending {
-            self.due.push(node_id, &mut entry.queued, what);
+            self.due.push(node_id, &mut entry.queued, kind);
         }
     }
 
-    /// The session can have another update.
+    /// Marks the session as ready for another update.
     fn ready(&mut self, node_id: &NodeId, session_id: &SessionId) {
         let Some(entry) = self.sessions.get_mut(node_id) else {
             return;
@@ -444,41 +446,41 @@ impl Registry {
             return;
         }
         entry.sending = false;
-        if std::mem::take(&mut entry.uninformed) {
-            self.tell(node_id);
+        if std::mem::take(&mut entry.info_pending) {
+            self.send_info(node_id);
         } else if let Some(missed) = &entry.behind {
-            let what = match missed.own_tasks() {
-                true => What::Own,
-                false => What::Tables,
+            let kind = match missed.own_tasks() {
+                true => ChangeKind::Own,
+                false => ChangeKind::Tables,
             };
-            self.due.push(node_id, &mut entry.queued, what);
+            self.due.push(node_id, &mut entry.queued, kind);
         }
     }
 
-    /// Gives sessions that wait their turn, as many as have one now.
-    fn serve(&mut self, now: Instant) -> NextTurn {
+    /// Sends updates to queued sessions, as far as the window and the pass limit allow.
+    fn serve(&mut self, now: Instant) -> NextPass {
         while let Some((node_id, number)) = self.window.overdue(now) {
-            let place = self
+            let reservation = self
                 .sessions
                 .get_mut(&node_id)
-                .map(|entry| &mut entry.place);
-            let overdue = |place: &&mut Option<WindowPlace>| {
-                place.as_ref().is_some_and(|p| p.number == number)
+                .map(|entry| &mut entry.reservation);
+            let overdue = |reservation: &&mut Option<Reservation>| {
+                reservation.as_ref().is_some_and(|p| p.number == number)
             };
-            if let Some(place) = place.filter(overdue) {
-                self.window.take_back(place);
+            if let Some(reservation) = reservation.filter(overdue) {
+                self.window.release_reservation(reservation);
             }
         }
         let mut served = 0;
-        while served < TURN && !self.window.is_full() {
-            let Some((node_id, what)) = self.due.pop() else {
-                return NextTurn::Nobody;
+        while served < SESSIONS_PER_PASS && !self.window.is_full() {
+            let Some((node_id, kind)) = self.due.pop() else {
+                return NextPass::Idle;
             };
             let Some(entry) = self.sessions.get_mut(&node_id) else {
                 continue;
             };
-            entry.queued.popped(what);
-            // It says when it is ready.
+            entry.queued.popped(kind);
+            // The session is queued again when it reports that it is ready.
             if entry.sending {
                 continue;
             }
@@ -489,15 +491,15 @@ impl Registry {
             }
         }
         if self.due.is_empty() {
-            return NextTurn::Nobody;
+            return NextPass::Idle;
         }
         match self.window.next() {
-            Some(next) if self.window.is_full() => NextTurn::Until(next),
-            _ => NextTurn::Next,
+            Some(next) if self.window.is_full() => NextPass::Until(next),
+            _ => NextPass::Now,
         }
     }
 
-    /// Gives a session that is ready what a delta, which begins where its set is, means for it.
+    /// Sends a ready session its part of `delta`, which must start at the session's set.
     fn advance(&mut self, node_id: NodeId, delta: &Delta) {
         let Some(entry) = self.sessions.get_mut(&node_id) else {
             return;
@@ -517,7 +519,7 @@ impl Registry {
             return;
         }
         self.window
-            .give(&node_id, &mut entry.place, bytes, Instant::now());
+            .reserve(&node_id, &mut entry.reservation, bytes, Instant::now());
         let results_in = delta.state().index();
         let update = Update::Assignments {
             applies_to: Some(std::mem::replace(&mut entry.revision, results_in)),
@@ -547,7 +549,8 @@ impl Registry {
         }
     }
 
-    /// Tells sessions what they must know of nodes and managers.
+    /// Sends session information where nodes, managers or the cluster changed, and ends the
+    /// sessions of removed nodes.
     fn inform(&mut self, prior: &State, changes: &[Change]) {
         let mut nodes = BTreeSet::new();
         let mut everyone = false;
@@ -585,7 +588,8 @@ impl Registry {
             .cloned()
             .collect::<Vec<_>>()
         {
-            // The agent keeps its node for a recovery, which makes rows from the description and the ingress place.
+            // The agent stores its node for a recovery, which builds rows from the description and
+            // the ingress endpoint.
             let own = |state: &State| {
                 let node = state.node(&node_id)?;
                 Some((
@@ -596,34 +600,34 @@ impl Registry {
                 ))
             };
             if everyone || own(prior) != own(&self.state) {
-                self.tell(&node_id);
+                self.send_info(&node_id);
             }
         }
     }
 
-    /// Tells sessions whether a leader hears this manager: few of them while it is doubtful that one does.
-    fn stand(&mut self, hearing: Hearing) {
-        self.hearing = hearing;
-        let told = told(hearing);
+    /// Tells agents whether the leader is reachable; only a few of them while that is uncertain.
+    fn set_leader_contact(&mut self, leader_contact: LeaderContact) {
+        self.leader_contact = leader_contact;
+        let limit = leaderless_sessions(leader_contact);
         let mut concerned = Vec::new();
-        for (place, (node_id, entry)) in self.sessions.iter_mut().enumerate() {
-            let leaderless = place < told;
+        for (position, (node_id, entry)) in self.sessions.iter_mut().enumerate() {
+            let leaderless = position < limit;
             if std::mem::replace(&mut entry.leaderless, leaderless) != leaderless {
                 concerned.push(node_id.clone());
             }
         }
         for node_id in concerned {
-            self.tell(&node_id);
+            self.send_info(&node_id);
         }
     }
 
-    /// Has the session told of its node and the managers, as soon as it is ready.
-    fn tell(&mut self, node_id: &NodeId) {
+    /// Sends the session its [`SessionInfo`], now or as soon as it is ready.
+    fn send_info(&mut self, node_id: &NodeId) {
         let Some(entry) = self.sessions.get_mut(node_id) else {
             return;
         };
         if entry.sending {
-            entry.uninformed = true;
+            entry.info_pending = true;
         } else {
             let leaderless = entry.leaderless;
             let info = self.info(node_id, leaderless);
@@ -631,7 +635,7 @@ impl Registry {
         }
     }
 
-    /// What a session must know beside its assignments.
+    /// Builds the information that a session needs besides its assignments.
     fn info(&self, node_id: &NodeId, leaderless: bool) -> SessionInfo {
         SessionInfo {
             node: self.state.node(node_id).map(|node| Node {
@@ -644,26 +648,26 @@ impl Registry {
         }
     }
 
-    /// Changes were lost: what they come to is seen from the states before and after them.
+    /// Recovers from missed changes by comparing the last known state with the newest one.
     fn catch_up(&mut self, store: &Store) -> Watch {
         let (state, watch) = store.watch();
         let change = Change::between(&self.state, state);
         tracing::info!(
             objects = change.events.len(),
             behind = change.index.saturating_sub(self.state.index()),
-            "the dispatcher was behind; going on from the newest state"
+            "the dispatcher fell behind; resuming from the newest state"
         );
         self.follow(&[change]);
         watch
     }
 }
 
-/// How many sessions are told that no leader hears this manager.
-fn told(hearing: Hearing) -> usize {
-    match hearing {
-        Hearing::Heard => 0,
-        Hearing::Doubtful => DOUBTFUL,
-        Hearing::Unheard => usize::MAX,
+/// Returns how many sessions are told that this manager has no contact with a leader.
+fn leaderless_sessions(leader_contact: LeaderContact) -> usize {
+    match leader_contact {
+        LeaderContact::Connected => 0,
+        LeaderContact::Uncertain => UNCERTAIN_SESSIONS,
+        LeaderContact::Lost => usize::MAX,
     }
 }
 
@@ -676,12 +680,12 @@ fn release(holders: &mut HashMap<NetworkId, BTreeSet<NodeId>>, network: &Network
     }
 }
 
-/// What an agent is told whose node is no longer there.
+/// Returns the error message for an agent whose node was removed.
 pub(super) fn removed(node_id: &NodeId) -> String {
     format!("node {node_id} has been removed from the cluster")
 }
 
-/// What all sessions are told of the cluster.
+/// Builds the part of [`SessionInfo`] that is the same for all sessions.
 fn cluster_info(state: &State) -> SessionInfo {
     let mut info = SessionInfo {
         data_path_port: defaults::DATA_PATH_PORT.into(),

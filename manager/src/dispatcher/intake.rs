@@ -1,9 +1,8 @@
-//! Puts what agents report into transactions.
+//! Batches the agents' reports into transactions.
 //!
-//! Reports of all sessions are gathered while the previous transaction is
-//! being committed, so batches grow with the load and an idle cluster waits for
-//! nothing. A report is acknowledged once it is committed; until then it is
-//! tried again, and merging makes that harmless.
+//! Reports of all sessions accumulate while the previous transaction commits, so batches grow with
+//! the load and an idle cluster has no added latency. A report is acknowledged once it is
+//! committed. Until then it is retried, which is harmless because apply merges statuses.
 
 use std::sync::Arc;
 
@@ -21,34 +20,34 @@ use super::hub::Update;
 use crate::clock::{Clock, timestamp};
 use crate::timing::RETRY;
 
-/// Reports that wait for the next transaction; then sessions are read more slowly.
+/// Capacity of the report queue. When it is full, sessions are read more slowly.
 const QUEUE: usize = if cfg!(test) { 8 } else { 1024 };
-/// Actions in one transaction.
+/// Maximum number of actions per transaction.
 const ACTIONS: usize = 2000;
 
-/// What one message of an agent asks for.
+/// The store actions for one message of an agent.
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) actions: Vec<StoreAction>,
-    /// Who is told, and what, once it is committed.
+    /// The session queue and sequence number to acknowledge after the commit.
     pub(super) ack: Option<(mpsc::Sender<Update>, u64)>,
 }
 
-/// Where sessions hand in reports.
+/// The handle through which sessions submit reports.
 #[derive(Clone, Debug)]
 pub(super) struct Intake {
     reports: mpsc::Sender<Report>,
 }
 
 impl Intake {
-    /// Waits for room in the queue.
+    /// Queues a report, waiting if the queue is full.
     pub(super) async fn put(&self, report: Report) -> Result<(), Status> {
         let sent = self.reports.send(report).await;
         sent.map_err(|_| Status::unavailable("the manager is stopping"))
     }
 }
 
-/// The queue and its loop.
+/// Creates the intake. Returns its handle and its loop.
 pub(super) fn intake(
     consensus: Arc<dyn Consensus>,
     node_id: NodeId,
@@ -124,14 +123,14 @@ impl IntakeLoop {
                 return;
             }
             for (queue, sequence) in acks {
-                // One that is full has had more reports than are allowed: the next
-                // acknowledgement says it too. A closed one is over.
+                // A full queue means that the agent exceeded its report limit; acknowledgements are
+                // cumulative, so the next one covers this. A closed queue's session has ended.
                 let _ = queue.try_send(Update::StatusAck(sequence));
             }
         }
     }
 
-    /// Tries until it is committed. Returns false when the manager stops.
+    /// Commits the actions, retrying as needed. Returns false when the manager stops.
     async fn commit(&self, mut actions: Vec<StoreAction>) -> bool {
         let mut leadership = self.consensus.leadership();
         while !actions.is_empty() {
@@ -149,11 +148,11 @@ impl IntakeLoop {
             match proposed {
                 Ok(_) => return true,
                 Err(ProposeError::Rejected(rejection)) => {
-                    // What sessions let through is never refused, unless a member runs
-                    // another version: leave out what apply does not take.
+                    // Sessions validate reports, so apply rejects one only if a member runs
+                    // another version. Drop the rejected action.
                     let place = (rejection.action as usize).min(actions.len() - 1);
                     let action = actions.remove(place);
-                    tracing::error!(reason = %rejection.message, ?action, "a report was refused");
+                    tracing::error!(reason = %rejection.message, ?action, "an agent's report was rejected");
                 }
                 Err(ProposeError::Stopping) => return false,
                 Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooNew(_))) => {

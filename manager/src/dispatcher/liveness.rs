@@ -1,16 +1,16 @@
-//! Which nodes are alive: what each manager hears, and what the leader concludes.
+//! Tracks node heartbeats and marks nodes READY or DOWN.
 //!
-//! Every manager collects whom its sessions heard and reports it to the leader
-//! once per heartbeat period, and at once when a session opens or a node says
-//! goodbye. One whose reports do not arrive says so to its agents, a few at first, which then look for
-//! a manager that is heard. The leader marks a node DOWN that nobody has heard for a grace
-//! period, and READY again when it is heard. Where the manager has gone silent that heard a node last,
-//! the node may live, and gets as long as agents need to go elsewhere. Of many that fall silent at once few are
-//! DOWN each second (`Doubt`). [`Tracker`] decides, on a monotonic
-//! clock that is handed in; the loops here only carry messages and proposals.
-//! Sessions, tasks and tables are never touched from here.
+//! Every manager collects the heartbeats of its sessions and reports them to the leader once per
+//! heartbeat period, and immediately when a session opens or a node leaves. A manager whose reports
+//! fail tells its agents, a few at first, and they look for another manager.
+//!
+//! The leader marks a node DOWN after a grace period without a heartbeat, and READY at its next
+//! heartbeat. If the node's manager has also stopped reporting, the node may be alive, so it gets
+//! extra time to reconnect elsewhere. When many nodes time out at once, only a few per second are
+//! marked DOWN (`DownLimiter`). [`Tracker`] decides, using a monotonic time that is passed in; the
+//! loops here only carry messages and proposals. Never touches sessions, tasks or tables.
 
-mod standing;
+mod leader_contact;
 mod time;
 mod tracker;
 
@@ -32,26 +32,26 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-pub use self::standing::Hearing;
-use self::standing::Standing;
+pub use self::leader_contact::LeaderContact;
+use self::leader_contact::ContactTracker;
 use self::time::now;
 pub use self::time::{grace, heartbeat_period};
-pub use self::tracker::{Findings, Tracker};
-use super::REST;
+pub use self::tracker::{Verdict, Tracker};
+use super::PAUSE_FACTOR;
 use crate::leader::{ACTIONS_MAX, Feed, LeaderLoop, LoopContext, sleep_until};
-use crate::timing::{DEMOTED, TOGETHER};
+use crate::timing::{DEMOTION_DELAY, BATCH_DELAY};
 
-/// Makes a connection to the manager at host:port, without waiting for it.
+/// Creates a lazy connection to the manager at host:port.
 pub type Connect = Arc<dyn Fn(&str) -> Result<Channel, String> + Send + Sync>;
 
-/// How long one report may take, in heartbeat periods.
-const REPORT_PATIENCE: f64 = 0.5;
-/// The wait after a report that failed, in heartbeat periods.
-const REPORT_AGAIN: f64 = 0.25;
-/// Nodes in one report; more than a cluster has.
+/// Timeout of one report, in heartbeat periods.
+const REPORT_TIMEOUT: f64 = 0.5;
+/// Delay after a failed report, in heartbeat periods.
+const REPORT_RETRY: f64 = 0.25;
+/// Maximum number of nodes per report; more than any cluster has.
 const REPORT_MAX: usize = 100_000;
 
-/// What this manager hears and, while it leads, what all managers hear.
+/// The heartbeats that this manager receives and, while it leads, those that all managers report.
 #[derive(Clone)]
 pub struct Liveness {
     shared: Arc<LivenessInner>,
@@ -61,38 +61,38 @@ struct LivenessInner {
     consensus: Arc<dyn Consensus>,
     node_id: NodeId,
     connect: Connect,
-    /// Heard by this manager since the last report.
-    heard: Mutex<Reportable>,
-    /// Somebody is to be reported at once.
+    /// The heartbeats and departures since the last report.
+    pending: Mutex<PendingReport>,
+    /// Triggers an immediate report.
     urgent: Notify,
-    /// There while this manager's leader loop runs.
+    /// Set while this manager's leader loop runs.
     tracker: Mutex<Option<Tracker>>,
-    standing: Mutex<Standing>,
-    hearing: watch::Sender<Hearing>,
+    contact: Mutex<ContactTracker>,
+    leader_contact: watch::Sender<LeaderContact>,
     /// The cluster's heartbeat period, so that sessions need not watch the whole state.
     period: watch::Sender<Duration>,
-    /// A report changes the verdict.
-    news: Notify,
-    /// A node has applied a newer revision.
+    /// Signals a report that may change a node's state.
+    state_changed: Notify,
+    /// Signals that a node has applied a newer revision.
     newer: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Reportable {
-    /// With the revision that each has acknowledged.
+struct PendingReport {
+    /// The nodes that sent a heartbeat, with the revision that each has acknowledged.
     nodes: BTreeMap<NodeId, u64>,
     left: BTreeSet<NodeId>,
 }
 
-/// Why a report did not reach the leader.
-enum Unsent {
-    /// It will next time, perhaps.
+/// The reason why a report did not reach the leader.
+enum ReportError {
+    /// A transient failure.
     Later(String),
-    /// The cluster says that this node is no manager.
+    /// The leader does not accept this node as a manager.
     Demoted(String),
 }
 
-impl Unsent {
+impl ReportError {
     fn later(reason: &str) -> Self {
         Self::Later(reason.to_owned())
     }
@@ -105,8 +105,8 @@ impl std::fmt::Debug for Liveness {
 }
 
 impl Liveness {
-    /// Reports to the leader of `consensus` over connections made by `connect`. `node_id` is this
-    /// manager's node.
+    /// Creates the liveness state of the manager `node_id`, which reaches the leader through
+    /// `connect`.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>, node_id: NodeId, connect: Connect) -> Self {
         let period = heartbeat_period(&consensus.store().state());
@@ -116,70 +116,70 @@ impl Liveness {
                 period: watch::Sender::new(period),
                 node_id,
                 connect,
-                heard: Mutex::default(),
+                pending: Mutex::default(),
                 urgent: Notify::new(),
                 tracker: Mutex::new(None),
-                standing: Mutex::new(Standing::new(now())),
-                hearing: watch::Sender::new(Hearing::Heard),
-                news: Notify::new(),
+                contact: Mutex::new(ContactTracker::new(now())),
+                leader_contact: watch::Sender::new(LeaderContact::Connected),
+                state_changed: Notify::new(),
                 newer: Notify::new(),
             }),
         }
     }
 
-    /// Whether a leader takes what this manager reports.
+    /// Subscribes to whether a leader accepts this manager's reports.
     #[must_use]
-    pub fn hearing(&self) -> watch::Receiver<Hearing> {
-        self.shared.hearing.subscribe()
+    pub fn leader_contact(&self) -> watch::Receiver<LeaderContact> {
+        self.shared.leader_contact.subscribe()
     }
 
-    /// A session has heard the node, which has acknowledged `revision`.
-    pub(super) fn heard(&self, node: &NodeId, revision: u64) {
+    /// Records a heartbeat of the node, which has acknowledged `revision`.
+    pub(super) fn heartbeat(&self, node: &NodeId, revision: u64) {
         self.shared
-            .heard
+            .pending
             .lock()
             .nodes
             .insert(node.clone(), revision);
     }
 
-    /// The node has acknowledged a revision that somebody may wait for: the leader is told at once.
+    /// Records an acknowledgement that the leader may be waiting for, and reports it immediately.
     pub(super) fn applied(&self, node: &NodeId, revision: u64) {
-        self.heard(node, revision);
+        self.heartbeat(node, revision);
         self.shared.urgent.notify_one();
     }
 
-    /// A session of the node has begun: the leader is told at once.
+    /// Records a new session of the node, and reports it immediately.
     pub(super) fn opened(&self, node: &NodeId) {
-        self.heard(node, 0);
+        self.heartbeat(node, 0);
         self.shared.urgent.notify_one();
     }
 
-    /// The node says goodbye: the leader is told at once.
+    /// Records that the node is leaving, and reports it immediately.
     pub(super) fn left(&self, node: &NodeId) {
-        let mut heard = self.shared.heard.lock();
-        heard.nodes.remove(node);
-        heard.left.insert(node.clone());
-        drop(heard);
+        let mut pending = self.shared.pending.lock();
+        pending.nodes.remove(node);
+        pending.left.insert(node.clone());
+        drop(pending);
         self.shared.urgent.notify_one();
     }
 
-    /// The newest revision that the node is known to have applied, while this
-    /// manager leads; 0 if none is known.
+    /// Returns the newest revision that the node is known to have applied. Returns 0 if none is
+    /// known or this manager does not lead.
     #[must_use]
     pub fn acknowledged(&self, node: &str) -> u64 {
         let tracker = self.shared.tracker.lock();
         tracker.as_ref().map_or(0, |tracker| tracker.revision(node))
     }
 
-    /// Returns when a node has applied a newer revision since the last time, while this manager leads.
+    /// Waits until any node has applied a newer revision. Fires only while this manager leads.
     pub(super) async fn newer(&self) {
         self.shared.newer.notified().await;
     }
 
-    /// Takes in a report of the manager `by`; false when this manager does not lead.
+    /// Processes a report from the manager `by`. Returns false if this manager does not lead.
     fn receive(&self, report: LivenessReport, by: &NodeId) -> bool {
         let now = now();
-        let mut news = !report.left.is_empty();
+        let mut state_changed = !report.left.is_empty();
         let mut newer = false;
         {
             let mut tracker = self.shared.tracker.lock();
@@ -191,14 +191,14 @@ impl Liveness {
             for node in report.node_ids {
                 let revision = revisions.next().unwrap_or(0);
                 newer |= revision > tracker.revision(&node);
-                news |= tracker.heard(node.into(), revision, by, now);
+                state_changed |= tracker.heartbeat(node.into(), revision, by, now);
             }
             for node in report.left {
                 tracker.left(node.into(), now);
             }
         }
-        if news {
-            self.shared.news.notify_one();
+        if state_changed {
+            self.shared.state_changed.notify_one();
         }
         if newer {
             self.shared.newer.notify_one();
@@ -206,10 +206,11 @@ impl Liveness {
         true
     }
 
-    /// Returns when the cluster's heartbeat period is shorter than `period`.
+    /// Waits until the cluster's heartbeat period is shorter than `period`.
     pub(super) async fn period_shortened(&self, period: Duration) {
         let mut changes = self.shared.period.subscribe();
-        // The store is read because the channel may be behind it. The sender lives as long as `self`.
+        // The store is read because the channel may be behind it. The sender lives as long as
+        // `self`.
         while heartbeat_period(&self.shared.consensus.store().state()) >= period {
             let _ = changes.changed().await;
         }
@@ -225,7 +226,7 @@ impl Liveness {
         }
     }
 
-    /// Reports until it is cancelled. Runs on every manager.
+    /// Sends reports to the leader until cancelled. Runs on every manager.
     pub(super) async fn run_reporter(self, cancel: CancellationToken) {
         tokio::select! {
             biased;
@@ -242,7 +243,7 @@ impl Liveness {
         loop {
             let period = heartbeat_period(&self.shared.consensus.store().state());
             let wait = if failed {
-                period.mul_f64(REPORT_AGAIN)
+                period.mul_f64(REPORT_RETRY)
             } else {
                 period
             };
@@ -250,12 +251,12 @@ impl Liveness {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
                 () = self.period_shortened(period) => {}
-                // What follows in a moment goes with it.
-                () = self.shared.urgent.notified() => tokio::time::sleep(TOGETHER).await,
+                // Wait briefly to batch further urgent events.
+                () = self.shared.urgent.notified() => tokio::time::sleep(BATCH_DELAY).await,
                 // A new leader should not wait for the first report.
                 changed = leadership.changed() => if changed.is_err() { return },
             }
-            let reported = std::mem::take(&mut *self.shared.heard.lock());
+            let reported = std::mem::take(&mut *self.shared.pending.lock());
             let report = LivenessReport {
                 node_ids: reported.nodes.keys().map(NodeId::to_string).collect(),
                 revisions: reported.nodes.values().copied().collect(),
@@ -268,116 +269,116 @@ impl Liveness {
             };
             failed = sent.is_err();
             match sent.as_ref() {
-                Ok(&by_itself) => self.taken(by_itself),
-                Err(_) => self.untaken(&leadership, period),
+                Ok(&by_itself) => self.accepted(by_itself),
+                Err(_) => self.not_accepted(&leadership, period),
             }
             match sent {
                 Ok(_) => refused_since = None,
-                Err(Unsent::Demoted(reason))
-                    if refused_since.get_or_insert_with(Instant::now).elapsed() < DEMOTED =>
+                Err(ReportError::Demoted(reason))
+                    if refused_since.get_or_insert_with(Instant::now).elapsed() < DEMOTION_DELAY =>
                 {
-                    tracing::debug!(reason, "the leader refuses the report of live nodes");
-                    self.take_back(reported);
+                    tracing::debug!(reason, "the leader rejected the liveness report");
+                    self.requeue(reported);
                 }
-                Err(Unsent::Demoted(reason)) => {
-                    // Nobody tells a member that was taken out of the group. Its agents,
-                    // its own among them, would never hear of it, nor of anything else.
+                Err(ReportError::Demoted(reason)) => {
+                    // A member that was removed from the Raft group is not notified. Without this,
+                    // its agents, including its own, would never receive another update.
                     tracing::info!(
                         reason,
-                        "this node is no manager any more; its agents go elsewhere"
+                        "this node is no longer a manager; ending its agents' sessions"
                     );
                     cancel.cancel();
                     return;
                 }
-                Err(Unsent::Later(reason)) => {
-                    tracing::debug!(reason, "the leader did not take the report of live nodes");
-                    self.take_back(reported);
+                Err(ReportError::Later(reason)) => {
+                    tracing::debug!(reason, "the liveness report did not reach the leader");
+                    self.requeue(reported);
                 }
             }
         }
     }
 
-    /// A leader, this manager itself perhaps, has taken a report.
-    fn taken(&self, by_itself: bool) {
-        self.shared.standing.lock().taken(now(), by_itself);
+    /// Records that a leader accepted a report. `by_itself` means that this manager is the leader.
+    fn accepted(&self, by_itself: bool) {
+        self.shared.contact.lock().accepted(now(), by_itself);
         let changed =
-            |before: &mut Hearing| std::mem::replace(before, Hearing::Heard) != Hearing::Heard;
-        if self.shared.hearing.send_if_modified(changed) {
-            tracing::info!("a leader hears this manager");
+            |before: &mut LeaderContact| std::mem::replace(before, LeaderContact::Connected) != LeaderContact::Connected;
+        if self.shared.leader_contact.send_if_modified(changed) {
+            tracing::info!("contact with the leader is restored");
         }
     }
 
-    /// No leader has taken a report.
-    fn untaken(&self, leadership: &watch::Receiver<Leadership>, period: Duration) {
+    /// Records that no leader accepted a report.
+    fn not_accepted(&self, leadership: &watch::Receiver<Leadership>, period: Duration) {
         let leader = leadership.borrow().leader.clone();
         let another = leader.is_some_and(|leader| leader.node_id != self.shared.node_id);
-        let hearing = self.shared.standing.lock().hearing(now(), period, another);
-        let worse = |before: &mut Hearing| {
-            let worse = *before < hearing;
-            *before = hearing.max(*before);
+        let leader_contact = self.shared.contact.lock().leader_contact(now(), period, another);
+        let worse = |before: &mut LeaderContact| {
+            let worse = *before < leader_contact;
+            *before = leader_contact.max(*before);
             worse
         };
-        if self.shared.hearing.send_if_modified(worse) {
-            match hearing {
-                Hearing::Heard => {}
-                Hearing::Doubtful => {
+        if self.shared.leader_contact.send_if_modified(worse) {
+            match leader_contact {
+                LeaderContact::Connected => {}
+                LeaderContact::Uncertain => {
                     tracing::warn!(
-                        "no leader has heard this manager of late; some agents look for another"
+                        "no leader has accepted this manager's recent reports; redirecting some agents to other managers"
                     );
                 }
-                Hearing::Unheard => {
-                    tracing::warn!("no leader hears this manager; its agents look for another");
+                LeaderContact::Lost => {
+                    tracing::warn!("lost contact with the leader; redirecting all agents to other managers");
                 }
             }
         }
     }
 
-    /// Whether this manager is the leader that has taken the report.
+    /// Delivers a report. Returns whether this manager is itself the leader that accepted it.
     async fn send(
         &self,
         report: LivenessReport,
         leadership: &watch::Receiver<Leadership>,
         client: &mut Option<(String, LivenessClient<Channel>)>,
         period: Duration,
-    ) -> Result<bool, Unsent> {
+    ) -> Result<bool, ReportError> {
         let now = leadership.borrow().clone();
         if now.is_leader {
             return match self.receive(report, &self.shared.node_id) {
                 true => Ok(true),
-                false => Err(Unsent::later("this manager begins to lead")),
+                false => Err(ReportError::later("this manager is still starting as the leader")),
             };
         }
         let leader = now
             .leader
-            .ok_or_else(|| Unsent::later("there is no leader"))?;
+            .ok_or_else(|| ReportError::later("there is no leader"))?;
         let mut connected = match client.take() {
             Some((addr, connected)) if addr == leader.addr => connected,
-            _ => LivenessClient::new((self.shared.connect)(&leader.addr).map_err(Unsent::Later)?),
+            _ => LivenessClient::new((self.shared.connect)(&leader.addr).map_err(ReportError::Later)?),
         };
-        let patience = period.mul_f64(REPORT_PATIENCE);
-        let call = tokio::time::timeout(patience, connected.report(report));
+        let timeout = period.mul_f64(REPORT_TIMEOUT);
+        let call = tokio::time::timeout(timeout, connected.report(report));
         match call.await {
             Ok(Ok(_)) => {
                 *client = Some((leader.addr, connected));
                 Ok(false)
             }
             Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => {
-                Err(Unsent::Demoted(status.message().to_owned()))
+                Err(ReportError::Demoted(status.message().to_owned()))
             }
-            Ok(Err(status)) => Err(Unsent::Later(status.to_string())),
-            Err(_) => Err(Unsent::later("no answer in time")),
+            Ok(Err(status)) => Err(ReportError::Later(status.to_string())),
+            Err(_) => Err(ReportError::later("the report timed out")),
         }
     }
 
-    /// What could not be reported is reported next time, unless it is outdated.
-    fn take_back(&self, mut reported: Reportable) {
-        let mut heard = self.shared.heard.lock();
-        reported.left.retain(|node| !heard.nodes.contains_key(node));
-        // Those that were heard must be heard again: a failed report may be old.
-        heard.left.append(&mut reported.left);
+    /// Requeues the departures of a failed report, unless their nodes have since returned.
+    fn requeue(&self, mut reported: PendingReport) {
+        let mut pending = self.shared.pending.lock();
+        reported.left.retain(|node| !pending.nodes.contains_key(node));
+        // Heartbeats are not requeued, because they may be stale by the next report.
+        pending.left.append(&mut reported.left);
     }
 
-    /// The loop that judges while this manager leads.
+    /// Returns the leader loop that marks nodes READY or DOWN.
     #[must_use]
     pub fn leader_loop(&self) -> LeaderLoop {
         let liveness = self.clone();
@@ -387,39 +388,39 @@ impl Liveness {
     }
 
     async fn run_leader(self, context: LoopContext) {
-        let gap = self.shared.standing.lock().gap(now());
+        let gap = self.shared.contact.lock().gap(now());
         let period = heartbeat_period(&context.consensus.store().state());
         *self.shared.tracker.lock() = Some(Tracker::after(gap, grace(period)));
-        self.judge_until_cancelled(&context).await;
+        self.evaluate_until_cancelled(&context).await;
         *self.shared.tracker.lock() = None;
     }
 
-    async fn judge_until_cancelled(&self, context: &LoopContext) {
+    async fn evaluate_until_cancelled(&self, context: &LoopContext) {
         let mut feed = Feed::new(context);
-        let mut doubting = false;
+        let mut deferring = false;
         loop {
-            // The newest, with what was written last: the feed may be behind, and what it does not show yet would
-            // be written again.
+            // Read the newest state. The feed may lag behind this loop's own writes, which would
+            // then be repeated.
             let state = context.consensus.store().state();
             let begun = now();
             let verdict = match self.shared.tracker.lock().as_mut() {
-                Some(tracker) => tracker.judge(&state, begun),
+                Some(tracker) => tracker.evaluate(&state, begun),
                 None => return,
             };
             let cost = now().saturating_duration_since(begun);
-            if verdict.doubted > 0 && !doubting {
+            if verdict.deferred > 0 && !deferring {
                 tracing::warn!(
-                    nodes = verdict.doubted,
-                    "many nodes are silent at once: they become Down one after the other while nobody hears them"
+                    nodes = verdict.deferred,
+                    "many nodes missed their heartbeats at once; marking them Down gradually"
                 );
             }
-            doubting = verdict.doubted > 0;
+            deferring = verdict.deferred > 0;
             for observation in &verdict.observations {
                 let state = observation
                     .status
                     .as_ref()
                     .map_or(NodeState::Unknown, NodeStatus::state);
-                tracing::info!(node = %observation.node_id, state = state.as_str_name(), "the state of a node changes");
+                tracing::info!(node = %observation.node_id, state = state.as_str_name(), "node state changed");
             }
             if !verdict.observations.is_empty() {
                 let actions = verdict.observations.into_iter().map(|seen| StoreAction {
@@ -434,28 +435,28 @@ impl Liveness {
                     return;
                 }
             }
-            // All nodes are looked at, so in a large cluster not for each that comes: what happens meanwhile goes
-            // together.
+            // A pass visits all nodes, so pause in proportion to its cost and batch the events
+            // that arrive meanwhile.
             tokio::select! {
                 () = context.cancel.cancelled() => return,
-                () = tokio::time::sleep(cost * REST) => {}
+                () = tokio::time::sleep(cost * PAUSE_FACTOR) => {}
             }
             let silence = verdict.next;
-            // By the clock that it is measured with.
+            // Convert to tokio's clock, which may differ from the tracker's.
             let left = silence.map(|next| next.saturating_duration_since(now()));
             let silence = left.map(|left| tokio::time::Instant::now() + left);
             tokio::select! {
                 () = context.cancel.cancelled() => return,
                 () = sleep_until(silence) => {}
-                () = self.shared.news.notified() => {}
-                // A node was made or removed, or its stored state is not what was judged.
+                () = self.shared.state_changed.notified() => {}
+                // A node was added or removed, or its stored state changed.
                 () = nodes_change(&mut feed, context) => {}
             }
         }
     }
 }
 
-/// Returns when nodes or the cluster's settings have changed.
+/// Waits until a node or the cluster's settings change.
 async fn nodes_change(feed: &mut Feed, context: &LoopContext) {
     use swarm_store::Event;
     loop {
@@ -479,10 +480,10 @@ impl liveness_server::Liveness for Liveness {
         let manager = |peer: &&PeerIdentity| peer.role == NodeRole::Manager;
         let Some(peer) = caller.peer().filter(manager) else {
             return Err(Status::permission_denied(
-                "only managers report who is alive",
+                "only managers may send liveness reports",
             ));
         };
-        // One that was demoted and promoted again before it noticed: it has to join the group first.
+        // A node that was demoted and promoted again before it noticed must rejoin the group first.
         let state = self.shared.consensus.store().state();
         let node = state.node(&peer.node_id);
         if node.is_none_or(|node| node.manager_status.is_none()) {
@@ -497,7 +498,7 @@ impl liveness_server::Liveness for Liveness {
         }
         match self.receive(report, &peer.node_id) {
             true => Ok(Response::new(LivenessAck {})),
-            false => Err(Status::unavailable("this manager does not lead")),
+            false => Err(Status::unavailable("this manager is not the leader")),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Connections to the API of nodes, which listen on no port: their agents open them when a manager asks.
+//! Relays connections to the nodes' APIs. Nodes listen on no port: an agent opens the connection
+//! when a manager requests it.
 //!
-//! A node has its session with any manager. One that lacks it asks the others, and the one that has it passes the bytes
-//! on. Each connection is a call on a connection of its own, so that one that is not read holds up no other. Loops: one for
-//! each connection that is passed on.
+//! A node has a session with one manager. Any other manager finds that one, which forwards the
+//! bytes. Each relayed connection is a gRPC call on its own transport connection, so a stalled
+//! reader blocks no other. Starts one loop per forwarded connection.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -32,10 +33,10 @@ use super::liveness::Connect;
 use super::session::Outbound;
 use crate::timing::RELAY_MAX;
 
-/// A chunk of 64 KiB, and what is around it.
+/// Maximum message size: a 64 KiB chunk plus its envelope.
 const MESSAGE: usize = 80 << 10;
 
-/// Opens connections to nodes. Clones are one and the same.
+/// Opens connections to nodes. Clones share their state.
 #[derive(Clone)]
 pub struct Relay(Arc<Inner>);
 
@@ -47,7 +48,7 @@ struct Inner {
     sessions: Mutex<HashMap<NodeId, (SessionId, mpsc::WeakSender<SessionMessage>)>>,
     awaited: Mutex<HashMap<u64, Awaited>>,
     last: AtomicU64,
-    /// To the other managers, for questions.
+    /// Cached channels to the other managers, for `Find` requests.
     managers: Mutex<HashMap<String, Channel>>,
     running: TaskTracker,
     cancel: CancellationToken,
@@ -57,13 +58,13 @@ type SessionMessage = Result<Box<ManagerMessage>, Status>;
 type Opened = Result<Tunnel, Status>;
 type Chunks = Pin<Box<dyn Stream<Item = Result<RelayChunk, Status>> + Send>>;
 
-/// A connection that an agent was asked for.
+/// A connection that an agent was requested to open.
 struct Awaited {
     node_id: NodeId,
     opened: oneshot::Sender<Opened>,
 }
 
-/// Forgets the connection when nobody waits for it any more.
+/// Removes the pending connection when its requester gives up.
 struct Waiting<'a>(&'a Inner, u64);
 
 impl Drop for Waiting<'_> {
@@ -79,13 +80,14 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    /// How many agents have a session with this manager.
+    /// Returns the number of agents that have a session with this manager.
     #[must_use]
     pub fn sessions(&self) -> usize {
         self.0.sessions.lock().len()
     }
 
-    /// `connect` reaches the other managers, each time by a new connection. All that was opened breaks with `cancel`.
+    /// Creates the relay. `connect` opens a new connection to another manager on each call.
+    /// `cancel` closes all relayed connections.
     pub(super) fn new(
         consensus: Arc<dyn Consensus>,
         node_id: NodeId,
@@ -110,13 +112,13 @@ impl Relay {
         RelayServer::new(self.clone()).max_decoding_message_size(MESSAGE)
     }
 
-    /// The node has a session here.
+    /// Registers the node's session with this manager.
     pub(super) fn began(&self, node: &NodeId, session: &SessionId, outbound: &Outbound) {
         let session = (session.clone(), outbound.downgrade());
         self.0.sessions.lock().insert(node.clone(), session);
     }
 
-    /// That session is over.
+    /// Unregisters the session, unless a newer one has replaced it.
     pub(super) fn ended(&self, node: &NodeId, session: &SessionId) {
         let mut sessions = self.0.sessions.lock();
         if sessions.get(node).is_some_and(|(id, _)| id == session) {
@@ -131,21 +133,21 @@ impl Relay {
             .and_then(|(_, session)| session.upgrade())
     }
 
-    /// A new connection to the API of a node of this cluster.
+    /// Opens a new connection to the API of a node of this cluster.
     ///
     /// # Errors
-    /// `NotFound`: there is no such node. `Unimplemented`: it runs a version that cannot be reached. `Unavailable`: it
-    /// does not answer within a few seconds.
+    /// Fails with `NotFound` if there is no such node, `Unimplemented` if its version has no relay,
+    /// and `Unavailable` if it does not respond within a few seconds.
     pub async fn connect(&self, node_id: &NodeId) -> Result<Tunnel, Status> {
         let name = self.named(node_id)?;
         let opening = async {
             match self.session(node_id) {
-                Some(session) => self.ask_agent(node_id, session).await,
-                None => self.ask_others(node_id, &name).await,
+                Some(session) => self.open_via_session(node_id, session).await,
+                None => self.open_via_managers(node_id, &name).await,
             }
         };
         match tokio::time::timeout(RELAY_MAX, opening).await {
-            Ok(Err(status)) if status.code() == Code::NotFound => Err(unheard(&name)),
+            Ok(Err(status)) if status.code() == Code::NotFound => Err(not_connected(&name)),
             Ok(opened) => opened,
             Err(_) => Err(Status::unavailable(format!(
                 "node {name} does not answer within {RELAY_MAX:?}"
@@ -153,25 +155,25 @@ impl Relay {
         }
     }
 
-    /// The node's name, if it can be reached at all.
+    /// Returns the node's hostname, or an error if it cannot be reached through the relay.
     fn named(&self, node_id: &NodeId) -> Result<String, Status> {
         let state = self.0.consensus.store().state();
         let node = state.node(node_id);
         let node = node.ok_or_else(|| Status::not_found(format!("node {node_id} not found")))?;
         let Some(described) = &node.description else {
-            return Err(unheard(node_id));
+            return Err(not_connected(node_id));
         };
         let name = &described.hostname;
         if described.feature_level < RELAY {
             return Err(Status::unimplemented(format!(
-                "node {name} runs an older version of swarmd, which managers cannot ask for this: upgrade it"
+                "node {name} runs an older version of swarmd, which does not support relayed requests: upgrade it"
             )));
         }
         Ok(name.clone())
     }
 
-    /// By the session that is here.
-    async fn ask_agent(
+    /// Requests a connection through the node's session with this manager.
+    async fn open_via_session(
         &self,
         node_id: &NodeId,
         session: mpsc::Sender<SessionMessage>,
@@ -190,12 +192,12 @@ impl Relay {
         });
         let lost = || Status::unavailable("the session of the node has just ended: try again");
         session.send(Ok(message)).await.map_err(|_| lost())?;
-        // It must not keep the session's stream open.
+        // Do not keep the session's stream open while waiting.
         drop(session);
         opening.await.map_err(|_| lost())?
     }
 
-    async fn ask_others(&self, node_id: &NodeId, name: &str) -> Result<Tunnel, Status> {
+    async fn open_via_managers(&self, node_id: &NodeId, name: &str) -> Result<Tunnel, Status> {
         let state = self.0.consensus.store().state();
         let others = state.nodes().filter(|node| node.id != *self.0.node_id);
         let addrs = others.filter_map(|node| Some(node.manager_status.as_ref()?.addr.clone()));
@@ -204,22 +206,22 @@ impl Relay {
             .managers
             .lock()
             .retain(|addr, _| addrs.contains(addr));
-        let mut asked: FuturesUnordered<_> = (addrs.into_iter())
+        let mut lookups: FuturesUnordered<_> = (addrs.into_iter())
             .map(|addr| async move {
-                let has = self.asked(&addr, node_id).await;
+                let has = self.has_session(&addr, node_id).await;
                 has.then_some(addr)
             })
             .collect();
-        while let Some(answer) = asked.next().await {
-            if let Some(addr) = answer {
-                return self.through(&addr, node_id).await;
+        while let Some(found) = lookups.next().await {
+            if let Some(addr) = found {
+                return self.open_via(&addr, node_id).await;
             }
         }
-        Err(unheard(name))
+        Err(not_connected(name))
     }
 
-    /// Whether that manager has the node's session. One that does not answer has none that would be of use.
-    async fn asked(&self, addr: &str, node_id: &NodeId) -> bool {
+    /// Whether the manager at `addr` has the node's session. False if that manager is unreachable.
+    async fn has_session(&self, addr: &str, node_id: &NodeId) -> bool {
         let known = self.0.managers.lock().get(addr).cloned();
         let channel = match known {
             Some(channel) => channel,
@@ -239,8 +241,8 @@ impl Relay {
         found.is_ok()
     }
 
-    /// A connection that another manager passes on.
-    async fn through(&self, addr: &str, node_id: &NodeId) -> Result<Tunnel, Status> {
+    /// Opens a connection that the manager at `addr` forwards.
+    async fn open_via(&self, addr: &str, node_id: &NodeId) -> Result<Tunnel, Status> {
         let channel = (self.0.connect)(addr).map_err(Status::internal)?;
         let (outbound, sent) = mpsc::channel(CHUNKS);
         let first = RelayChunk {
@@ -256,7 +258,7 @@ impl Relay {
         Ok(Tunnel::new(inbound, outbound, self.0.cancel.child_token()))
     }
 
-    /// The streams of a call, as its server has them.
+    /// Wraps the server side of a streaming call in a tunnel.
     fn tunnel(&self, inbound: Streaming<RelayChunk>) -> (Tunnel, Response<Chunks>) {
         let (outbound, sent) = mpsc::channel(CHUNKS);
         let sent = ReceiverStream::new(sent).map(Ok);
@@ -280,18 +282,18 @@ impl relay_server::Relay for Relay {
         let awaited = {
             let mut awaited = self.0.awaited.lock();
             let known = awaited.get(&first.connection);
-            // A node answers for itself only.
+            // A node may open only the connections requested from it.
             let own = known.is_some_and(|known| Some(&known.node_id) == node_id.as_ref());
             own.then(|| awaited.remove(&first.connection)).flatten()
         };
         let awaited =
-            awaited.ok_or_else(|| Status::not_found("nobody waits for this connection"))?;
+            awaited.ok_or_else(|| Status::not_found("no request is waiting for this connection"))?;
         if !first.refusal.is_empty() {
             let _ = awaited.opened.send(Err(Status::unavailable(first.refusal)));
             return Ok(Response::new(Box::pin(futures::stream::empty())));
         }
         let (tunnel, response) = self.tunnel(inbound);
-        // If nobody waits any more, the agent finds it broken.
+        // If the requester has given up, the agent sees a broken connection.
         let _ = awaited.opened.send(Ok(tunnel));
         Ok(response)
     }
@@ -303,7 +305,7 @@ impl relay_server::Relay for Relay {
         let node_id = NodeId::from(request.into_inner().node_id);
         match self.session(&node_id) {
             Some(_) => Ok(Response::new(FindNodeResponse {})),
-            None => Err(elsewhere()),
+            None => Err(no_session()),
         }
     }
 
@@ -315,34 +317,34 @@ impl relay_server::Relay for Relay {
     ) -> Result<Response<Chunks>, Status> {
         let mut inbound = request.into_inner();
         let node_id = NodeId::from(first(&mut inbound).await?.node_id);
-        let session = self.session(&node_id).ok_or_else(elsewhere)?;
-        let opened = tokio::time::timeout(RELAY_MAX, self.ask_agent(&node_id, session)).await;
+        let session = self.session(&node_id).ok_or_else(no_session)?;
+        let opened = tokio::time::timeout(RELAY_MAX, self.open_via_session(&node_id, session)).await;
         let mut node = opened.map_err(|_| Status::unavailable("the node does not answer"))??;
         let (mut caller, response) = self.tunnel(inbound);
         self.0.running.spawn(async move {
-            // Either end that breaks breaks the other one.
+            // An error at either end closes the other.
             let passed = tokio::io::copy_bidirectional(&mut caller, &mut node).await;
             if let Err(error) = passed {
-                tracing::debug!(%error, node = %node_id, "a connection that is passed on has broken");
+                tracing::debug!(%error, node = %node_id, "a forwarded connection failed");
             }
         });
         Ok(response)
     }
 }
 
-/// What a call begins with.
+/// Reads the first chunk of a call, which identifies the connection.
 async fn first(inbound: &mut Streaming<RelayChunk>) -> Result<RelayChunk, Status> {
     let first = tokio::time::timeout(RELAY_MAX, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("nothing was said"))??;
-    first.ok_or_else(|| Status::invalid_argument("the first chunk says what the connection is"))
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first chunk"))??;
+    first.ok_or_else(|| Status::invalid_argument("the stream ended before the chunk that identifies the connection"))
 }
 
-fn elsewhere() -> Status {
+fn no_session() -> Status {
     Status::not_found("the node has no session with this manager")
 }
 
-fn unheard(name: &str) -> Status {
+fn not_connected(name: &str) -> Status {
     Status::unavailable(format!(
-        "node {name} does not answer: no manager has a session with it"
+        "node {name} is not connected to any manager"
     ))
 }

@@ -1,10 +1,10 @@
-//! One agent's connection: registers, receives its reports, sends its assignments.
+//! One agent's connection: registers it, receives its reports and sends its assignments.
 //!
-//! A session is one task with two halves that do not wait for each other: the
-//! reader takes in heartbeats and reports, the writer sends what the hub hands
-//! it. It ends when either does, when nothing was heard for ten times as long as makes
-//! its node Down, when a newer session of the node begins, or when the node is removed. What an
-//! agent sends is bounded and checked: it speaks for its own node's tasks only.
+//! A session is one tokio task with two independent halves: the reader receives heartbeats and
+//! reports, and the writer sends the hub's updates. It ends when either half does, when the agent
+//! has sent nothing for ten grace periods, when a newer session of the node begins, or when the
+//! node is removed. An agent's messages are bounded and validated: it may report only on its own
+//! tasks.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -42,25 +42,25 @@ use super::liveness::{Liveness, grace, heartbeat_period};
 use super::relay::Relay;
 use crate::scheduler::constraint::same;
 
-/// Messages that wait for the connection to take them, each of at most 128 KiB
-/// or one object.
+/// Capacity of the outbound queue. Each message holds at most 128 KiB or one object.
 const OUTBOUND: usize = 2;
-/// Encoded bytes of one task's status; what is longer loses its texts.
+/// Maximum encoded size of a task status. The texts of a larger status are truncated.
 const STATUS_MAX: usize = 16 << 10;
-/// Encoded bytes of a node's description.
+/// Maximum encoded size of a node description.
 const DESCRIPTION_MAX: usize = 256 << 10;
-/// A timer that is late by this part of a heartbeat's period is that of a busy manager, where what agents
-/// have said waits as well. That is no agent's silence, for so many periods in a row.
+/// Fraction of the heartbeat period by which a late timer shows that this manager is overloaded, so
+/// that the agent's messages may be waiting unread.
 const BUSY: f64 = 0.1;
-const UNHEARD_MAX: u32 = 3;
-/// So many heartbeats in a row may be missed before the session is over. Its node is Down long before, and Ready as
-/// soon as it is heard again: a new session would cost a handshake and everything that the node holds, and when
-/// thousands need one because a manager was busy, it is busier still.
+/// Maximum number of consecutive periods that are excused because this manager is overloaded.
+const EXCUSED_MAX: u32 = 3;
+/// Number of consecutive missed heartbeats that ends the session. The node is Down long before, and
+/// Ready again at its next heartbeat. A new session costs a handshake and the complete assignment
+/// set, and thousands of those would further overload a busy manager.
 const SESSION_MISSED_MAX: u32 = 30;
-/// Actions of one report in one transaction.
+/// Maximum number of actions of one report per transaction.
 const REPORT_ACTIONS: usize = 500;
 
-/// The service that agents speak to.
+/// The `Dispatcher` gRPC service, with which agents open sessions.
 #[derive(Clone)]
 pub struct Sessions {
     pub(super) consensus: Arc<dyn Consensus>,
@@ -78,12 +78,12 @@ impl std::fmt::Debug for Sessions {
     }
 }
 
-/// Boxed, as is what else waits or is seldom done: there is a session for each node, and a channel has
-/// memory for 32 messages at once.
+/// The sender of a session's messages. They are boxed, like other large or rarely used values here,
+/// because there is a session per node and a channel allocates room for 32 messages at once.
 pub(super) type Outbound = mpsc::Sender<Result<Box<ManagerMessage>, Status>>;
 
-/// What is being taken in.
-type Taking<'a> = BoxFuture<'a, Result<(), Status>>;
+/// The processing of one report, in progress.
+type Processing<'a> = BoxFuture<'a, Result<(), Status>>;
 
 #[tonic::async_trait]
 impl dispatcher_server::Dispatcher for Sessions {
@@ -130,11 +130,13 @@ struct Session {
     remote: Option<SocketAddr>,
     node_id: NodeId,
     outbound: Outbound,
-    /// The newest revision sent that takes a task out of balancing: the leader may wait for it.
+    /// The newest revision sent that drains an endpoint. The leader may wait for its
+    /// acknowledgement.
     awaited: AtomicU64,
-    /// The node's description, while a part of it waits for the last manager to be upgraded, or for its hostname to be free.
+    /// The node's full description, while part of it is withheld until the last manager is upgraded
+    /// or the hostname is free.
     withheld: Mutex<Option<Box<NodeDescription>>>,
-    /// The newest revision sent: the hub may wait for it.
+    /// The newest revision sent. The hub may wait for its acknowledgement.
     sent: AtomicU64,
 }
 
@@ -149,11 +151,11 @@ impl Session {
         let relay = &self.sessions.relay;
         relay.ended(&self.node_id, &self.session_id);
         self.sessions.hub.close(self.node_id, self.session_id).await;
-        // The agent learns why, if its connection still takes anything.
+        // Send the reason to the agent, best effort.
         let _ = self.outbound.try_send(Err(ended));
     }
 
-    /// Returns why the session is over.
+    /// Runs the session. Returns the reason why it ended.
     async fn serve(&self, mut inbound: Streaming<AgentMessage>) -> Status {
         match Box::pin(self.begin(&mut inbound)).await {
             Ok((mut registered, period)) => {
@@ -174,13 +176,14 @@ impl Session {
         }
     }
 
-    /// The agent introduces itself; it is registered if its node is a member. Also returns the heartbeat period it was given.
+    /// Reads the agent's registration and accepts it if the node is a member. Also returns the
+    /// heartbeat period that the agent was given.
     async fn begin(
         &self,
         inbound: &mut Streaming<AgentMessage>,
     ) -> Result<(super::hub::Registered, std::time::Duration), Status> {
-        let patience = grace(heartbeat_period(&self.store_state()));
-        let first = tokio::time::timeout(patience, inbound.message()).await;
+        let timeout = grace(heartbeat_period(&self.store_state()));
+        let first = tokio::time::timeout(timeout, inbound.message()).await;
         let first =
             first.map_err(|_| Status::deadline_exceeded("the agent did not register"))??;
         let Some(agent_message::Message::Register(register)) =
@@ -192,8 +195,8 @@ impl Session {
         };
         let state = self.member_state().await?;
         if state.is_gathering() {
-            // It would be told that it has no tasks.
-            return Err(Status::unavailable(crate::adoption::GATHERING));
+            // A session would tell the agent that it has no tasks.
+            return Err(Status::unavailable(crate::ca::GATHERING));
         }
         if let Some(described) = register.description {
             self.describe(&state, described).await?;
@@ -220,7 +223,8 @@ impl Session {
         self.sessions.consensus.store().state()
     }
 
-    /// A state that has the node. One that this replica does not know may only be new.
+    /// Returns a state that contains the node. Falls back to a linearizable read, because the local
+    /// replica may not know a new node yet.
     async fn member_state(&self) -> Result<Arc<State>, Status> {
         let state = self.store_state();
         if state.node(&self.node_id).is_some() {
@@ -229,7 +233,7 @@ impl Session {
         let state = self.newest_state().await?;
         match state.node(&self.node_id) {
             Some(_) => Ok(state),
-            // Which this state, restored from elsewhere perhaps, does not say for certain.
+            // Not the definitive "removed" error: this state may have been restored from a backup.
             None => Err(Status::permission_denied(removed(&self.node_id))),
         }
     }
@@ -239,8 +243,8 @@ impl Session {
         read.map_err(|error: ReadError| Status::unavailable(error.to_string()))
     }
 
-    /// With another node's WireGuard key, this one could cut it off.
-    fn is_anothers(&self, state: &State, key: &[u8]) -> bool {
+    /// Whether another node has this WireGuard key. Claiming the key would cut that node off.
+    fn is_key_taken(&self, state: &State, key: &[u8]) -> bool {
         let others = state.nodes().filter(|node| node.id != *self.node_id);
         !key.is_empty()
             && others
@@ -248,8 +252,8 @@ impl Session {
                 .any(|known| known.tunnel_key == key)
     }
 
-    /// The recorded hostname, if `wanted` is a change to that of another node. Constraints would send this node the
-    /// other's tasks and secrets.
+    /// Returns the recorded hostname if `wanted` would change it to another node's. Placement
+    /// constraints would then send this node the other's tasks and secrets.
     fn refuse_rename(&self, state: &State, wanted: &str) -> Option<String> {
         let recorded = &state.node(&self.node_id)?.description.as_ref()?.hostname;
         let mut others = state.nodes().filter(|node| node.id != *self.node_id);
@@ -257,7 +261,7 @@ impl Session {
             .then(|| recorded.clone())
     }
 
-    /// Has the node's description and address written, if they are news.
+    /// Submits the node's description and address for writing, if they changed.
     async fn describe(&self, state: &State, mut described: NodeDescription) -> Result<(), Status> {
         if described.encoded_len() > DESCRIPTION_MAX {
             return Err(Status::invalid_argument(format!(
@@ -265,7 +269,7 @@ impl Session {
                 described.encoded_len()
             )));
         }
-        // Older managers would not keep these, and all must have one state.
+        // Older managers would drop the newer fields, and all replicas must stay identical.
         let level = state.feature_level();
         *self.withheld.lock() = (level < level::NETWORKS).then(|| Box::new(described.clone()));
         let recorded = state
@@ -285,7 +289,7 @@ impl Session {
                  remove the other node with `swarm node rm`"
             ));
         }
-        if level < level::NETWORKS || self.is_anothers(state, &described.tunnel_key) {
+        if level < level::NETWORKS || self.is_key_taken(state, &described.tunnel_key) {
             described.tunnel_key.clear();
         }
         if level < 2 {
@@ -303,7 +307,7 @@ impl Session {
         }
         let seen = NodeObservation {
             node_id: self.node_id.to_string(),
-            // The state is the leader's to conclude: see liveness.
+            // Only the leader sets the node's state; see `liveness`.
             status: Some(NodeStatus {
                 addr,
                 ..NodeStatus::default()
@@ -322,8 +326,8 @@ impl Session {
 
     // --- Reader ------------------------------------------------------------------
 
-    /// Hears the agent also while what it has said before waits for the raft group: a busy
-    /// manager is no reason to take a node for dead.
+    /// Reads the agent's messages. Keeps counting heartbeats while earlier reports wait for Raft,
+    /// so that a busy manager does not get the node marked Down.
     async fn read(
         &self,
         inbound: &mut Streaming<AgentMessage>,
@@ -331,39 +335,39 @@ impl Session {
     ) -> Status {
         let mut revision = 0;
         let mut waiting: VecDeque<agent_message::Message> = VecDeque::new();
-        let mut taking: Option<Taking<'_>> = None;
-        let mut silence = Silence::default();
+        let mut processing: Option<Processing<'_>> = None;
+        let mut missed_heartbeats = MissedHeartbeats::default();
         loop {
-            if taking.is_none()
+            if processing.is_none()
                 && let Some(message) = waiting.pop_front()
             {
-                taking = Some(Box::pin(self.take(message, queue)));
+                processing = Some(Box::pin(self.process(message, queue)));
             }
             let period = heartbeat_period(&self.store_state());
             let due = Instant::now() + period;
-            // One that sends more than it may waits.
+            // Apply backpressure to an agent that exceeds its report limit.
             let room = waiting.len() < REPORTS_AHEAD;
-            // What has arrived is read before time is looked at.
+            // Read pending messages before checking the timeout.
             let message = tokio::select! {
                 biased;
-                taken = done(&mut taking) => {
-                    taking = None;
+                taken = done(&mut processing) => {
+                    processing = None;
                     match taken {
                         Ok(()) => continue,
                         Err(refused) => return refused,
                     }
                 }
                 message = inbound.message(), if room => message,
-                () = tokio::time::sleep_until(due), if room => match silence.missed(due.elapsed(), period) {
+                () = tokio::time::sleep_until(due), if room => match missed_heartbeats.missed(due.elapsed(), period) {
                     Missed::Wait => continue,
-                    Missed::Unheard => {
-                        self.sessions.liveness.heard(&self.node_id, revision);
+                    Missed::Excused => {
+                        self.sessions.liveness.heartbeat(&self.node_id, revision);
                         continue;
                     }
-                    Missed::Over => return silent(period * SESSION_MISSED_MAX),
+                    Missed::Over => return heartbeat_timeout(period * SESSION_MISSED_MAX),
                 }
             };
-            silence = Silence::default();
+            missed_heartbeats = MissedHeartbeats::default();
             let message = match message {
                 Ok(Some(message)) => message.message,
                 Ok(None) => return Status::cancelled("the agent has ended the session"),
@@ -385,13 +389,13 @@ impl Session {
                     }
                 }
                 Some(agent_message::Message::Goodbye(_)) => {
-                    // What it has said before is taken in first.
+                    // Process the agent's earlier reports first.
                     let rest = async {
-                        if let Some(taking) = taking {
-                            taking.await?;
+                        if let Some(processing) = processing {
+                            processing.await?;
                         }
                         for message in waiting {
-                            self.take(message, queue).await?;
+                            self.process(message, queue).await?;
                         }
                         Ok(())
                     };
@@ -405,10 +409,10 @@ impl Session {
                     return Status::invalid_argument("a session registers once");
                 }
                 Some(
-                    said @ (agent_message::Message::Status(_)
+                    report @ (agent_message::Message::Status(_)
                     | agent_message::Message::Description(_)),
-                ) => waiting.push_back(said),
-                // Of a kind that comes later: it says at least that the agent is alive.
+                ) => waiting.push_back(report),
+                // An unknown message from a newer agent still counts as a heartbeat.
                 Some(agent_message::Message::Heartbeat(_)) | None => {
                     let is_due = |whole: &mut Box<NodeDescription>| {
                         waiting.is_empty()
@@ -418,18 +422,18 @@ impl Session {
                     waiting.extend(whole.map(|whole| agent_message::Message::Description(*whole)));
                 }
             }
-            self.sessions.liveness.heard(&self.node_id, revision);
+            self.sessions.liveness.heartbeat(&self.node_id, revision);
         }
     }
 
-    /// Has what the agent says of its node and its tasks written.
-    async fn take(
+    /// Submits a status report or node description for writing.
+    async fn process(
         &self,
         message: agent_message::Message,
         queue: &mpsc::Sender<Update>,
     ) -> Result<(), Status> {
         match message {
-            agent_message::Message::Status(report) => self.take_in(report, queue).await,
+            agent_message::Message::Status(report) => self.process_statuses(report, queue).await,
             agent_message::Message::Description(described) => {
                 self.describe(&self.store_state(), described).await
             }
@@ -437,13 +441,13 @@ impl Session {
         }
     }
 
-    async fn take_in(
+    async fn process_statuses(
         &self,
         report: StatusReport,
         queue: &mpsc::Sender<Update>,
     ) -> Result<(), Status> {
         let mut state = self.store_state();
-        // A task that this replica does not know was assigned by a manager that is ahead, or is gone.
+        // A task that this replica does not know is gone, or came from a manager that is ahead.
         if report
             .updates
             .iter()
@@ -476,11 +480,11 @@ impl Session {
         self.sessions.intake.put(Report { actions, ack }).await
     }
 
-    /// The update, if the agent may say it and it says anything new.
+    /// Validates and truncates a status update. Returns `None` if the agent may not report it.
     fn checked(&self, state: &State, mut update: TaskStatusUpdate) -> Option<TaskStatusUpdate> {
         let task = state.task(&update.task_id)?;
         if task.node_id != *self.node_id {
-            tracing::warn!(task = %update.task_id, "an agent reports on a task of another node; ignored");
+            tracing::warn!(task = %update.task_id, "ignoring a status report for another node's task");
             return None;
         }
         let status = update.status.as_mut()?;
@@ -488,7 +492,7 @@ impl Session {
             *state as i32 == status.state && *writer == Writer::Agent
         };
         if !WRITERS.iter().any(agents) {
-            tracing::warn!(task = %update.task_id, state = status.state, "an agent reports a state that is not an agent's; ignored");
+            tracing::warn!(task = %update.task_id, state = status.state, "ignoring a task state that agents may not report");
             return None;
         }
         if status.encoded_len() > STATUS_MAX {
@@ -517,7 +521,7 @@ impl Session {
     }
 
     async fn write_one(&self, update: Update) -> Result<(), Status> {
-        let answer = matches!(update, Update::StatusAck(_));
+        let is_ack = matches!(update, Update::StatusAck(_));
         match update {
             Update::Assignments {
                 applies_to,
@@ -545,7 +549,7 @@ impl Session {
                 self.send(manager_message::Message::StatusAck(ack)).await?;
             }
         }
-        if !answer {
+        if !is_ack {
             let hub = &self.sessions.hub;
             hub.ready(self.node_id.clone(), self.session_id.clone())
                 .await;
@@ -562,31 +566,31 @@ impl Session {
     }
 }
 
-/// How long nothing has been heard of an agent.
+/// Counters of the periods in which an agent sent nothing.
 #[derive(Debug, Default)]
-struct Silence {
-    /// Periods without a word, one after the other,
+struct MissedHeartbeats {
+    /// Consecutive periods without a message.
     missed: u32,
-    /// and those in which this manager did not get to listen.
-    unheard: u32,
+    /// Periods that were excused because this manager was overloaded.
+    excused: u32,
 }
 
 #[derive(Debug, PartialEq)]
 enum Missed {
     Wait,
-    /// It may have said something that this manager was too busy to read: it counts as heard.
-    Unheard,
-    /// Nobody is there any more.
+    /// This manager may have been too busy to read a message, so the period counts as a heartbeat.
+    Excused,
+    /// The agent is gone.
     Over,
 }
 
-impl Silence {
-    /// A period is over, and was seen to be so late.
+impl MissedHeartbeats {
+    /// Records a period without a message, whose timer fired `late` after its deadline.
     fn missed(&mut self, late: Duration, period: Duration) -> Missed {
-        if late > period.mul_f64(BUSY) && self.unheard < UNHEARD_MAX {
-            self.unheard += 1;
+        if late > period.mul_f64(BUSY) && self.excused < EXCUSED_MAX {
+            self.excused += 1;
             self.missed = 0;
-            return Missed::Unheard;
+            return Missed::Excused;
         }
         self.missed += 1;
         match self.missed < SESSION_MISSED_MAX {
@@ -596,15 +600,15 @@ impl Silence {
     }
 }
 
-async fn done(taking: &mut Option<Taking<'_>>) -> Result<(), Status> {
-    match taking {
-        Some(taking) => taking.await,
+async fn done(processing: &mut Option<Processing<'_>>) -> Result<(), Status> {
+    match processing {
+        Some(processing) => processing.await,
         None => std::future::pending().await,
     }
 }
 
-fn silent(patience: Duration) -> Status {
-    Status::deadline_exceeded(format!("nothing was heard of the agent for {patience:?}"))
+fn heartbeat_timeout(timeout: Duration) -> Status {
+    Status::deadline_exceeded(format!("no message from the agent for {timeout:?}"))
 }
 
 /// Shortens a text to at most `max` bytes.

@@ -1,9 +1,10 @@
-//! Lets a task that is to end be stopped once nobody sends it anything new any more.
+//! Releases a task for stopping once no node sends it new traffic.
 //!
-//! A task that is to end is taken out of names and balancing at once, on each node that has its networks, and these
-//! acknowledge it. [`Waiting`] decides, from the state and what was acknowledged, whose time has come; a
-//! loop of the leader writes that to the task (`withdrawn`), and its agent stops it. Scaling down,
-//! updating and draining are all the same here. Nobody is waited for longer than [`WITHDRAWAL_MAX`], nor a node that is Down.
+//! A task that is to end is first removed from DNS and load balancing on every node that has its
+//! networks, and those nodes acknowledge the change. [`Withdrawals`] decides from the state and the
+//! acknowledgements which tasks are ready. A leader loop then sets the task's `withdrawn` flag, and
+//! its agent stops it. Scaling down, updating and draining all work this way. The wait is limited
+//! to [`WITHDRAWAL_MAX`] and excludes nodes that are Down.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -14,16 +15,16 @@ use swarm_proto::{NetworkId, NodeId, TaskId};
 use swarm_store::{Change, Event, State};
 use tokio::time::Instant;
 
-use super::REST;
+use super::PAUSE_FACTOR;
 use super::assignments::{is_assigned, networks_of};
 use super::liveness::Liveness;
 use crate::leader::{ActionGroup, Feed, LeaderLoop, LoopContext, sleep_until};
-use crate::timing::{TOGETHER, WITHDRAWAL_EXPLAINED, WITHDRAWAL_MAX};
+use crate::timing::{BATCH_DELAY, WITHDRAWAL_EXPLAINED, WITHDRAWAL_MAX};
 
-/// Of the nodes that have not acknowledged, so many are named in the log.
-const MISSING_SAID: usize = 5;
+/// Maximum number of unacknowledged nodes that the log names.
+const MISSING_LOGGED: usize = 5;
 
-/// The loop that writes it.
+/// Returns the leader loop that marks tasks as withdrawn.
 pub(super) fn leader_loop(liveness: Liveness) -> LeaderLoop {
     LeaderLoop::new("withdrawal", move |context| run(context, liveness.clone()))
 }
@@ -35,13 +36,13 @@ async fn run(context: LoopContext, liveness: Liveness) {
     loop {
         let begun = Instant::now();
         let verdict = waiting.decide(feed.state(), |node| liveness.acknowledged(node), begun);
-        let rest = TOGETHER.max(begun.elapsed() * REST);
+        let rest = BATCH_DELAY.max(begun.elapsed() * PAUSE_FACTOR);
         if !verdict.groups.is_empty() {
             let proposed = tokio::select! {
                 () = context.cancel.cancelled() => return,
                 proposed = context.propose_groups(verdict.groups) => proposed,
             };
-            // What was refused has changed meanwhile: the change is on its way here.
+            // Rejected tasks have changed meanwhile, and the feed will deliver those changes.
             if let Some(error) = proposed.failed {
                 if !context.settle(&error).await {
                     return;
@@ -66,7 +67,7 @@ async fn run(context: LoopContext, liveness: Liveness) {
     }
 }
 
-/// Tasks that are to end and still there, with the revision that takes them out of balancing.
+/// The tasks that wait to be withdrawn, with the revision that removes each from load balancing.
 #[derive(Debug, Default)]
 struct Withdrawals(BTreeMap<TaskId, Withdrawal>);
 
@@ -79,7 +80,7 @@ struct Withdrawal {
     proposed: u64,
 }
 
-/// What to write, and when to look again.
+/// The actions to propose, and the time of the next pass.
 #[derive(Debug, Default)]
 struct Writes {
     groups: Vec<ActionGroup>,
@@ -91,7 +92,7 @@ impl Withdrawals {
         self.0.is_empty()
     }
 
-    /// What was proposed may not have been written.
+    /// Forgets earlier proposals, which may not have been committed.
     fn propose_again(&mut self) {
         self.0.values_mut().for_each(|entry| entry.proposed = 0);
     }
@@ -104,14 +105,15 @@ impl Withdrawals {
         }
     }
 
-    /// What a leader finds. When each was taken out is not known: not later than it was last written.
+    /// Adds all waiting tasks of a state. The revision that withdrew a task is unknown, so its last
+    /// write serves as an upper bound.
     fn observe_all(&mut self, state: &State, now: Instant) {
         for task in state.tasks() {
             self.add(task, task.version(), now);
         }
     }
 
-    /// The first time counts.
+    /// Adds a waiting task. An existing entry keeps its time and revision.
     fn add(&mut self, task: &Task, revision: u64, now: Instant) {
         if is_waiting(task) {
             self.0.entry(TaskId::from(&task.id)).or_insert(Withdrawal {
@@ -135,7 +137,7 @@ impl Withdrawals {
             let Some(task) = state.task(id).filter(|task| is_waiting(task)) else {
                 return false;
             };
-            // Its agent waits only with what others may have reached.
+            // The agent waits for the flag only if the task is running and may have traffic.
             if task.state() != TaskState::Running || entry.proposed == task.version() {
                 return true;
             }
@@ -150,8 +152,8 @@ impl Withdrawals {
             let (explain_at, end) = (entry.since + WITHDRAWAL_EXPLAINED, entry.since + WITHDRAWAL_MAX);
             if missing.is_empty() || end <= now {
                 if !missing.is_empty() {
-                    let first: Vec<&NodeId> = missing.iter().take(MISSING_SAID).collect();
-                    tracing::warn!(task = %id, nodes = missing.len(), ?first, "nodes have not acknowledged that a task ends; stopping it all the same");
+                    let first: Vec<&NodeId> = missing.iter().take(MISSING_LOGGED).collect();
+                    tracing::warn!(task = %id, nodes = missing.len(), ?first, "some nodes have not acknowledged the task's withdrawal; stopping it anyway");
                 }
                 entry.proposed = task.version();
                 verdict.groups.push(vec![write(Task {
@@ -173,7 +175,7 @@ impl Withdrawals {
     }
 }
 
-/// It is to end, may be reached over a network, and nobody has said yet that it is not any more.
+/// Whether the task is to end, is attached to a network and is not yet marked as withdrawn.
 fn is_waiting(task: &Task) -> bool {
     task.desired_state > TaskState::Running as i32
         && !task.withdrawn
@@ -181,7 +183,7 @@ fn is_waiting(task: &Task) -> bool {
         && is_assigned(task)
 }
 
-/// The nodes that balance on a network and are heard, with what each has acknowledged.
+/// Returns the ready nodes that load-balance on a network, with each one's acknowledged revision.
 fn holders_of(
     state: &State,
     network: &NetworkId,
@@ -190,7 +192,7 @@ fn holders_of(
     let mut holders = BTreeMap::new();
     let tasks = state.tasks_on_network(network);
     let tasks = tasks.filter(|task| is_assigned(task));
-    // What arrives at a published port may come from any node.
+    // Traffic to a published port may come through any node.
     let everywhere = state.ingress_network() == Some(&**network) && state.publishes();
     let nodes = state
         .nodes()
@@ -237,7 +239,7 @@ mod tests {
 
     use super::*;
 
-    /// Tasks t1 on n1 and t2 on n2 run on a network.
+    /// A cluster in which task t1 on n1 and task t2 on n2 run on one network.
     struct World {
         state: State,
         waiting: Withdrawals,
@@ -278,7 +280,7 @@ mod tests {
             let applied = self
                 .state
                 .apply(index, &testing::transaction(actions))
-                .expect("nobody else writes");
+                .expect("there are no concurrent writes");
             self.state = applied.state;
             let change = Change {
                 index,
@@ -291,7 +293,7 @@ mod tests {
             index
         }
 
-        /// Wants the task to end; returns the revision that says so.
+        /// Sets the task's desired state to shutdown, and returns the revision of that write.
         fn end(&mut self, id: &str) -> u64 {
             let task = Task {
                 desired_state: TaskState::Shutdown.into(),
@@ -300,8 +302,8 @@ mod tests {
             self.write([testing::update(task)])
         }
 
-        /// What the loop writes now, written. Returns whether the task may be stopped then.
-        fn look(&mut self, id: &str) -> bool {
+        /// Runs one pass and applies its writes. Returns whether the task is then withdrawn.
+        fn run_pass(&mut self, id: &str) -> bool {
             let known = &self.acknowledged;
             let seen = |node: &str| known.get(node).copied().unwrap_or(0);
             let verdict = self.waiting.decide(&self.state, seen, self.now);
@@ -315,14 +317,14 @@ mod tests {
     #[test]
     fn a_task_is_stopped_when_every_node_on_its_networks_has_acknowledged() {
         let mut world = World::new();
-        assert!(!world.look("t1") && world.waiting.is_empty());
+        assert!(!world.run_pass("t1") && world.waiting.is_empty());
         let revision = world.end("t1");
         world.acknowledged = HashMap::from([("n1", revision), ("n2", revision - 1)]);
-        assert!(!world.look("t1"));
+        assert!(!world.run_pass("t1"));
         world.acknowledged.insert("n2", revision);
-        assert!(world.look("t1"));
-        assert!(!world.look("t2"), "it is not to end");
-        assert!(world.waiting.is_empty() || !world.look("t2"));
+        assert!(world.run_pass("t1"));
+        assert!(!world.run_pass("t2"), "it is not to end");
+        assert!(world.waiting.is_empty() || !world.run_pass("t2"));
     }
 
     #[test]
@@ -330,18 +332,18 @@ mod tests {
         let mut world = World::new();
         let revision = world.end("t1");
         world.acknowledged.insert("n1", revision);
-        assert!(!world.look("t1"));
+        assert!(!world.run_pass("t1"));
         world.write([observe("n2", NodeState::Down)]);
-        assert!(world.look("t1"));
+        assert!(world.run_pass("t1"));
     }
 
     #[test]
-    fn who_waits_says_for_what_and_not_for_ever() {
+    fn a_waiting_task_shows_the_reason_and_times_out() {
         let mut world = World::new();
         world.end("t1");
-        assert!(!world.look("t1"));
+        assert!(!world.run_pass("t1"));
         world.now += WITHDRAWAL_EXPLAINED;
-        assert!(!world.look("t1"));
+        assert!(!world.run_pass("t1"));
         let status = world.state.task("t1").unwrap().status.clone().unwrap();
         assert_eq!(
             status.message,
@@ -349,27 +351,27 @@ mod tests {
         );
         assert_eq!(status.state(), TaskState::Running);
         world.now += WITHDRAWAL_MAX - WITHDRAWAL_EXPLAINED;
-        assert!(world.look("t1"));
+        assert!(world.run_pass("t1"));
     }
 
     #[test]
-    fn a_new_leader_waits_for_what_it_finds() {
+    fn a_new_leader_resumes_pending_withdrawals() {
         let mut world = World::new();
         let revision = world.end("t1");
         world.waiting = Withdrawals::default();
         world.waiting.observe_all(&world.state, world.now);
-        assert!(!world.look("t1"));
+        assert!(!world.run_pass("t1"));
         world.acknowledged = HashMap::from([("n1", revision), ("n2", revision)]);
-        assert!(world.look("t1"));
+        assert!(world.run_pass("t1"));
     }
 
     #[test]
-    fn what_does_not_run_and_what_has_ended_waits_for_nothing() {
+    fn tasks_that_are_not_running_need_no_withdrawal() {
         let mut world = World::new();
         world.end("t1");
         world.write([report("t1", TaskState::Shutdown, 2)]);
-        assert!(!world.look("t1") && world.waiting.is_empty());
-        // Nothing is written for one that nobody was sent to.
+        assert!(!world.run_pass("t1") && world.waiting.is_empty());
+        // Nothing is written for a task that never received traffic.
         let idle = Task {
             node_id: "n1".into(),
             slot: 3,
@@ -379,6 +381,6 @@ mod tests {
         world.write([report("t3", TaskState::Assigned, 1)]);
         world.end("t3");
         world.now += WITHDRAWAL_MAX;
-        assert!(!world.look("t3"));
+        assert!(!world.run_pass("t3"));
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::deciding_loops;
 
-/// Time that tokio can pause and skip.
+/// Returns a clock that follows tokio's paused time.
 fn test_clock() -> Clock {
     let begin = Instant::now();
     Arc::new(move || Duration::from_secs(1_000_000) + begin.elapsed())
@@ -56,7 +56,7 @@ fn running(state: &State, service: &str) -> usize {
     state.tasks_of_service(service).filter(runs).count()
 }
 
-/// Does for every node what its agent would, as a loop that never ends.
+/// Simulates the agents of all nodes. Never returns.
 async fn agents(consensus: Arc<LocalConsensus>) {
     let (mut state, mut watch) = consensus.store().watch();
     loop {
@@ -121,12 +121,12 @@ async fn loops_run_in_each_term_that_is_led_and_are_joined_after_it() {
 }
 
 #[tokio::test]
-async fn a_loop_that_was_too_slow_is_told_the_difference() {
+async fn a_lagging_feed_returns_the_state_difference() {
     let consensus = LocalConsensus::new();
     let context = context(consensus.clone());
     let service = testing::create(testing::service("s", "web", &[]));
     consensus.write([service]).unwrap();
-    // Few states are remembered, and more changes; then not even those.
+    // The first round fits into the store's change history; the second exceeds it.
     for (changes, each) in [(300, 1), (50, 2000)] {
         let mut feed = Feed::new(&context);
         let before = feed.state().index();
@@ -137,10 +137,10 @@ async fn a_loop_that_was_too_slow_is_told_the_difference() {
             consensus.write(made).unwrap();
         }
         assert_eq!(consensus.store().watch_from(before).is_ok(), each == 1);
-        let told = feed.next(&context).await.unwrap();
-        let events = told.iter().flat_map(|change| change.events.iter());
-        let told: std::collections::BTreeSet<&str> = events.map(swarm_store::Event::id).collect();
-        assert_eq!(told.len(), changes * each);
+        let seen = feed.next(&context).await.unwrap();
+        let events = seen.iter().flat_map(|change| change.events.iter());
+        let seen: std::collections::BTreeSet<&str> = events.map(swarm_store::Event::id).collect();
+        assert_eq!(seen.len(), changes * each);
         assert_eq!(feed.state().index(), consensus.store().state().index());
     }
 }
@@ -176,7 +176,7 @@ async fn a_service_runs_survives_a_node_and_a_change_of_leader_and_is_removed() 
     };
     let leader = start();
     let mut service = testing::service("s", "web", &[]);
-    service.spec.as_mut().unwrap().mode = crate::world::replicated(6);
+    service.spec.as_mut().unwrap().mode = crate::test_cluster::replicated(6);
     consensus.write([testing::create(service)]).unwrap();
     until(&consensus, |state| running(state, "s") == 6).await;
 
@@ -192,12 +192,12 @@ async fn a_service_runs_survives_a_node_and_a_change_of_leader_and_is_removed() 
     lead(&consensus, 1, false);
     let state = consensus.store().state();
     let mut service = (**state.service("s").unwrap()).clone();
-    service.spec.as_mut().unwrap().mode = crate::world::replicated(9);
+    service.spec.as_mut().unwrap().mode = crate::test_cluster::replicated(9);
     consensus.write([testing::update(service)]).unwrap();
     lead(&consensus, 2, true);
     until(&consensus, |state| running(state, "s") == 9).await;
 
-    // A task fails: its successor waits for the delay, in time that tokio skips.
+    // A task fails; its successor waits for the restart delay, which tokio skips.
     let failed = consensus
         .store()
         .state()
@@ -217,7 +217,7 @@ async fn a_service_runs_survives_a_node_and_a_change_of_leader_and_is_removed() 
     consensus
         .write([testing::remove(swarm_proto::v1::ObjectKind::Service, "s")])
         .unwrap();
-    // What a node that is down holds stays until it is heard of or given up.
+    // The tasks of a down node stay until it returns or they are orphaned.
     until(&consensus, |state| {
         state.tasks().all(|task| task.node_id == "n0")
     })
@@ -227,12 +227,12 @@ async fn a_service_runs_survives_a_node_and_a_change_of_leader_and_is_removed() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_waits_behind_many_that_no_node_takes_is_placed() {
+async fn a_task_behind_many_unschedulable_tasks_is_placed() {
     let consensus = cluster_of(10);
     let wants = |id: &str, label: &str| {
         let mut service = testing::service(id, id, &[]);
         let spec = service.spec.as_mut().unwrap();
-        spec.mode = crate::world::replicated(1);
+        spec.mode = crate::test_cluster::replicated(1);
         let placement = spec
             .task
             .as_mut()
@@ -253,7 +253,7 @@ async fn who_waits_behind_many_that_no_node_takes_is_placed() {
     let explained = |task: &Arc<Task>| task.status.as_ref().is_some_and(|s| !s.err.is_empty());
     let all_wait = |state: &State| state.tasks().filter(|task| explained(task)).count() == 31;
     let waiting = tokio::time::timeout(Duration::from_secs(60), until(&consensus, all_wait));
-    let state = waiting.await.expect("each is told why");
+    let state = waiting.await.expect("each task gets a reason");
     let mut node = (**state.node("n5").unwrap()).clone();
     let annotations = node
         .spec
@@ -299,11 +299,11 @@ async fn a_group_that_is_refused_does_not_hold_up_the_others() {
     assert_eq!(ids, ["a", "ab", "c", "cb"]);
 }
 
-/// A raft group in which something happens before each proposal, or instead of it.
-struct Meddled<F>(Arc<LocalConsensus>, F);
+/// A Raft group with a hook that runs before each proposal and may reject it.
+struct Intercepted<F>(Arc<LocalConsensus>, F);
 
 #[async_trait::async_trait]
-impl<F> Consensus for Meddled<F>
+impl<F> Consensus for Intercepted<F>
 where
     F: Fn(&LocalConsensus) -> Result<(), Rejection> + Send + Sync + 'static,
 {
@@ -346,7 +346,7 @@ async fn a_loop_whose_term_is_over_waits_for_its_end_and_writes_nothing() {
             ..Rejection::default()
         })
     };
-    let context = context(Arc::new(Meddled(consensus.clone(), deposed)));
+    let context = context(Arc::new(Intercepted(consensus.clone(), deposed)));
     let index = consensus.store().state().index();
     let cancel = context.cancel.clone();
     let running = tokio::spawn(crate::orchestrator::run::run(context));
@@ -357,14 +357,14 @@ async fn a_loop_whose_term_is_over_waits_for_its_end_and_writes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_decision_that_mere_progress_has_overtaken_is_made_again() {
+async fn a_decision_that_conflicts_with_a_progress_report_is_retried() {
     let consensus = cluster_of(1);
     let mut service = testing::service("s", "web", &[]);
-    service.spec.as_mut().unwrap().mode = crate::world::replicated(1);
+    service.spec.as_mut().unwrap().mode = crate::test_cluster::replicated(1);
     consensus.write([testing::create(service)]).unwrap();
     let state = consensus.store().state();
     let service = state.service("s").unwrap();
-    // A successor that is to run, because the one before has ended.
+    // A successor that can be started, because its predecessor has ended.
     let mut task = testing::task("t", "s", &[]);
     task.slot = 1;
     task.node_id = "n0".into();
@@ -384,7 +384,7 @@ async fn a_decision_that_mere_progress_has_overtaken_is_made_again() {
         }
         Ok(())
     };
-    let context = context(Arc::new(Meddled(consensus.clone(), overtaken)));
+    let context = context(Arc::new(Intercepted(consensus.clone(), overtaken)));
     let cancel = context.cancel.clone();
     let running = tokio::spawn(crate::orchestrator::run::run(context));
     let released = until(&consensus, |state| {
@@ -402,9 +402,9 @@ async fn a_decision_that_mere_progress_has_overtaken_is_made_again() {
 async fn a_service_with_the_largest_spec_is_updated() {
     let consensus = cluster_of(1);
     let mut service = testing::service("s", "web", &[]);
-    service.spec.as_mut().unwrap().mode = crate::world::replicated(1);
+    service.spec.as_mut().unwrap().mode = crate::test_cluster::replicated(1);
     let large = |letter: &str| vec![format!("A={}", letter.repeat(940 << 10))];
-    crate::world::container(&mut service).env = large("a");
+    crate::test_cluster::container(&mut service).env = large("a");
     consensus.write([testing::create(service)]).unwrap();
     let context = context(consensus.clone());
     let cancel = context.cancel.clone();
@@ -416,7 +416,7 @@ async fn a_service_with_the_largest_spec_is_updated() {
     until(&consensus, has_newest).await;
     let service = consensus.store().state().service("s").cloned();
     let mut service = Service::clone(&service.unwrap());
-    crate::world::container(&mut service).env = large("b");
+    crate::test_cluster::container(&mut service).env = large("b");
     consensus.write([testing::update(service)]).unwrap();
     let updated = until(&consensus, has_newest);
     tokio::time::timeout(Duration::from_secs(60), updated)

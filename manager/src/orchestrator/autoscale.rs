@@ -1,4 +1,5 @@
-//! Sets the number of replicas by what the tasks use. [`Autoscaler`] is pure; [`run`] is the leader's loop.
+//! Scales replicas by the tasks' resource usage. [`Autoscaler`] is pure; [`run`] is the leader
+//! loop.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,11 +14,11 @@ use crate::clock::span;
 use crate::leader::{ActionGroup, LoopContext};
 use crate::timing::SCALE_DOWN_DELAY;
 
-/// Without a target, a task is to use so many hundredths of the processors that it has.
+/// The default target, as a percentage of a task's CPU limit or reservation, or of one core.
 const CPU_PERCENT: u64 = 70;
 const ONE_CORE: u64 = 1_000_000_000;
 
-/// What one task is to use.
+/// Returns the target usage per task.
 fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
     range
         .target
@@ -41,8 +42,8 @@ fn target(spec: &ServiceSpec, range: Autoscale) -> Usage {
         })
 }
 
-/// How many tasks it takes that none is above its target; a tenth above is no reason for more. Of the `placed` tasks, those
-/// that are not measured are taken to be needed.
+/// Returns the number of tasks that keeps each at or below the target. Up to 10 % above the target
+/// causes no scale-up. Any of the `placed` tasks without a measurement counts as needed.
 fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 {
     let parts = used
         .sum
@@ -68,12 +69,14 @@ fn needed(used: ServiceUsage, target: Usage, replicas: u64, placed: u64) -> u64 
         .max(needed)
 }
 
-/// Remembers what each service has needed of late. A new leader remembers nothing, and so waits anew before it scales down.
+/// The recently needed replica counts of each service. A new leader starts empty, and so waits the
+/// full delay before it scales down.
 #[derive(Debug, Default)]
 pub(crate) struct Autoscaler(BTreeMap<String, VecDeque<(Duration, u64)>>);
 
 impl Autoscaler {
-    /// Gives each service the most that it has needed within its delay. `now` is any time that only passes.
+    /// Scales each service to the highest count that it needed within its scale-down delay. `now`
+    /// is any monotonic time.
     pub(crate) fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
         let mut before = std::mem::take(&mut self.0);
         let changes = state.services().filter_map(|service| {
@@ -100,7 +103,7 @@ impl Autoscaler {
             let mut scaled = spec.clone();
             scaled.replicate(past[0].1.min(replicas).max(needed), Some(range));
             self.0.insert(service.id.clone(), past);
-            // Apply keeps the specs before.
+            // Apply maintains the history.
             (scaled.mode != spec.mode).then(|| Service {
                 spec: Some(scaled),
                 previous_spec: None,
@@ -114,7 +117,8 @@ impl Autoscaler {
     }
 }
 
-/// Scales services until the term ends, as often as nodes measure. What is refused is decided again the next time.
+/// Scales services once per usage interval until the term ends. Rejected writes are decided again
+/// in the next interval.
 pub(crate) async fn run(context: LoopContext) {
     let (mut autoscaler, begun) = (Autoscaler::default(), Instant::now());
     let work = async {

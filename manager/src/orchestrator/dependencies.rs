@@ -1,6 +1,6 @@
-//! Services whose first tasks wait for another service.
+//! Holds back a service's first tasks until its dependencies (`depends_on`) are met.
 //!
-//! Only the first ones: what has run once is restarted and updated whatever becomes of the other.
+//! Once a service has run, it is restarted and updated regardless of its dependencies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::Decision;
 use super::view::{created_at, is_good};
 use crate::clock::timestamp;
 
-/// What the service still waits for; `None` = its tasks may start.
+/// Returns the reason why the service must still wait, or `None` if its tasks may start.
 pub(crate) fn missing(
     state: &State,
     service: &Service,
@@ -59,7 +59,7 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
     if dependency.condition() == DependencyCondition::Completed {
         return match other.present_run() {
             Some(run) => run.state() == RunState::Complete,
-            None => has_ended_well(state, other),
+            None => has_completed(state, other),
         };
     }
     let mut wanted = state
@@ -67,7 +67,8 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
         .filter(|task| task.desired_state() <= TaskState::Running)
         .peekable();
     if wanted.peek().is_none() {
-        // Nothing is to run there, or nothing more.
+        // No task is desired: the dependency is met if the service is scaled to 0 or has run
+        // before.
         let spec = other.spec.as_ref();
         let mode = spec.and_then(|spec| spec.mode).and_then(|mode| mode.mode);
         let none = matches!(mode, Some(swarm_proto::v1::service_mode::Mode::Replicated(mode)) if mode.replicas == Some(0));
@@ -82,8 +83,8 @@ fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
     }
 }
 
-/// Whether the last task of each slot has ended well: of a service that is not started again.
-fn has_ended_well(state: &State, service: &Service) -> bool {
+/// Whether the last task of every slot completed successfully, for a service that is not a job.
+fn has_completed(state: &State, service: &Service) -> bool {
     let mut last: BTreeMap<(u64, &str), &Task> = BTreeMap::new();
     for task in state.tasks_of_service(&service.id) {
         let node = if task.slot == 0 { &*task.node_id } else { "" };

@@ -1,4 +1,5 @@
-//! Which tasks a service's newest spec would make anew.
+//! Determines which tasks are out of date (dirty) with respect to their service's spec, and in
+//! which order to replace them.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -7,7 +8,7 @@ use swarm_proto::defaults::UPDATE_PARALLELISM;
 use swarm_proto::replace::{same_container, same_host_ports};
 use swarm_proto::v1::{MountType, Service, Task, TaskSpec, UpdateConfig, UpdateOrder};
 
-/// How the service's tasks are replaced: by its way to update, or to go back; or the default one.
+/// Returns the service's update config, its rollback config during a rollback, or the default.
 pub(crate) fn config(service: &Service) -> UpdateConfig {
     let spec = service.spec.as_ref();
     let config = spec.and_then(|spec| match service.rolled_back {
@@ -20,8 +21,9 @@ pub(crate) fn config(service: &Service) -> UpdateConfig {
     })
 }
 
-/// How a task makes way for its like on another node: as in an update, if the service says how that goes. Otherwise the
-/// new one starts first, unless there is a sign that two must not run at once.
+/// Returns the order in which a task is replaced when it moves to another node: the update order if
+/// one is configured. Otherwise start-first, unless the spec suggests that two must not run at
+/// once.
 pub(crate) fn move_order(service: &Service) -> UpdateOrder {
     let spec = service.spec.as_ref();
     if let Some(config) = spec.and_then(|spec| spec.update) {
@@ -48,8 +50,8 @@ pub(crate) fn move_order(service: &Service) -> UpdateOrder {
     }
 }
 
-/// The task must be replaced, because what runs is not what the service's spec says.
-pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &Compared) -> bool {
+/// Whether the task must be replaced because it differs from the service's spec.
+pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &SpecCache) -> bool {
     if task.spec_version == service.spec_version {
         return false;
     }
@@ -71,12 +73,12 @@ pub(crate) fn is_dirty(task: &Task, service: &Service, compared: &Compared) -> b
         )
 }
 
-/// Which specs ask for the same tasks as the newest one. Each is compared once in a pass: specs are
-/// large, and all tasks that were made from the same one share it.
+/// A cache, by address, of which task specs are equivalent to the newest one. Specs are large and
+/// shared between tasks, so each is compared only once per pass.
 #[derive(Debug, Default)]
-pub(crate) struct Compared(RefCell<HashMap<*const TaskSpec, bool>>);
+pub(crate) struct SpecCache(RefCell<HashMap<*const TaskSpec, bool>>);
 
-impl Compared {
+impl SpecCache {
     fn same(&self, old: &Shared<TaskSpec>, new: &Shared<TaskSpec>) -> bool {
         let key: *const TaskSpec = &raw const **old;
         let mut known = self.0.borrow_mut();

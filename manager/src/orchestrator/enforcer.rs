@@ -1,7 +1,7 @@
-//! Finds tasks that may not stay where they are.
+//! Finds tasks that must leave their nodes.
 //!
-//! A node that is drained or no longer meets the service's constraints loses
-//! its tasks; so does one that is silent, has left or was removed.
+//! A node loses its tasks when it is drained, down or removed, has left, or no longer meets the
+//! service's constraints.
 
 use swarm_proto::v1::{Node, NodeAvailability, Service, Task, TaskState};
 use swarm_store::State;
@@ -9,11 +9,11 @@ use swarm_store::State;
 use super::view::{availability, is_lost};
 use crate::scheduler::constraint::Constraint;
 
-/// The constraints of a service, as they are now (a task's own copy may be older).
+/// Parses the service's current constraints; a task's own copy may be older.
 pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let placement = task.and_then(|task| task.placement.as_ref());
-    // What the border lets in parses; anything else binds no one here, and the scheduler says so.
+    // Validated constraints always parse. Any other is ignored here, and the scheduler reports it.
     placement
         .iter()
         .flat_map(|placement| &placement.constraints)
@@ -21,7 +21,7 @@ pub(crate) fn constraints(service: &Service) -> Vec<Constraint> {
         .collect()
 }
 
-/// The node may keep tasks with these constraints.
+/// Whether the node may keep tasks with these constraints.
 pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
     !is_lost(node)
         && availability(node) != NodeAvailability::Drain
@@ -30,7 +30,7 @@ pub(crate) fn may_stay(node: &Node, constraints: &[Constraint]) -> bool {
             .all(|constraint| constraint.matches(node))
 }
 
-/// The task has a node, and must leave it.
+/// Whether the task is assigned to a node that it must leave.
 pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
     !task.node_id.is_empty()
         && state
@@ -38,18 +38,19 @@ pub(crate) fn must_leave(state: &State, task: &Task, constraints: &[Constraint])
             .is_none_or(|node| !may_stay(node, constraints))
 }
 
-/// The task runs, and is to go on until its like on another node takes over: see [`super::moves`].
+/// Whether the task keeps running until a replacement on another node takes over; see
+/// [`super::moves`].
 pub(crate) fn is_moving(state: &State, task: &Task, constraints: &[Constraint]) -> bool {
     let is_replica = task.slot > 0 && task.run == 0 && task.state() == TaskState::Running;
     is_replica
         && state.node(&task.node_id).is_some_and(|node| {
-            let is_asked = match availability(node) {
+            let should_move = match availability(node) {
                 NodeAvailability::Drain => {
                     node.spec.as_ref().is_some_and(|spec| spec.rolling_drain)
                 }
                 _ => task.moving,
             };
-            is_asked
+            should_move
                 && !is_lost(node)
                 && constraints
                     .iter()

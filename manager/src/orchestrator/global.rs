@@ -1,4 +1,4 @@
-//! Services with one task on every node that fits.
+//! Orchestrates global services, which run one task on every eligible node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,16 +7,16 @@ use swarm_proto::v1::{Node, NodeAvailability, NodeState, Service, Task, TaskStat
 
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
-use super::slot::{Pass, Place, Slot};
+use super::slot::{Pass, SlotKey, Slot};
 use super::view::{availability, desire, is_wanted};
 use crate::scheduler::platform_fits;
 
-/// One task per node that fits; none on the others.
+/// Keeps one task on each eligible node and none on the others.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
     let mut by_node: HashMap<&str, Vec<&Arc<Task>>> = HashMap::new();
     for task in pass.state.tasks_of_service(&pass.service.id) {
         if task.slot != 0 && task.desired_state() != TaskState::Remove {
-            // From the time when the service was replicated.
+            // A leftover from when the service was replicated.
             pass.decision.push(vec![desire(task, TaskState::Remove)]);
         } else if task.slot == 0 {
             by_node.entry(&task.node_id).or_default().push(task);
@@ -31,7 +31,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
             stop(pass, &tasks);
             continue;
         }
-        let place = Place::Node(&node.id);
+        let place = SlotKey::Node(&node.id);
         let may_start = takes_new(node);
         let kept = tasks
             .iter()
@@ -43,7 +43,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>) -> Vec<Slot<'a>> {
             slots.push(pass.fill(place, tasks));
         }
     }
-    // What is left belongs to nodes that were removed.
+    // The remaining tasks belong to removed nodes.
     for tasks in by_node.into_values() {
         stop(pass, &tasks);
     }
@@ -56,13 +56,13 @@ fn stop(pass: &mut Pass<'_>, tasks: &[&Arc<Task>]) {
     }
 }
 
-/// New tasks may come to the node.
+/// Whether the node accepts new tasks.
 pub(crate) fn takes_new(node: &Node) -> bool {
     let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
     ready && availability(node) == NodeAvailability::Active
 }
 
-/// The service's image runs there, as far as is known.
+/// Whether the node's platform matches the service's image, as far as is known.
 pub(crate) fn fits(node: &Node, service: &Service) -> bool {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let placement = task.and_then(|task| task.placement.as_ref());

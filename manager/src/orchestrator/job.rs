@@ -1,4 +1,5 @@
-//! Jobs: each of a run's tasks is to end well once. Runs begin when somebody asks for them, or by the clock.
+//! Orchestrates jobs: each slot of a run must complete once. Runs start on request or on a
+//! schedule.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,19 +12,19 @@ use swarm_proto::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, Task, T
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::global::{fits, takes_new};
-use super::slot::{Pass, Place, Slot};
+use super::slot::{Pass, SlotKey, Slot};
 use super::view::{created_at, desire, is_wanted, update};
 use crate::clock::{since_epoch, timestamp};
 
-/// Tasks of one slot, oldest or newest first as the state has them.
+/// A list of tasks, in the state's order.
 type Tasks<'a> = Vec<&'a Arc<Task>>;
 
-/// Begins the run that is due, or goes on with the last one, and with those beside it that may go on.
+/// Starts a run that is due, or continues the last run and any that may overlap with it.
 pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
     if let Some(begun) = begin_due(pass) {
         return write(pass, begun);
     }
-    // One with a schedule waits for its first time.
+    // A scheduled job has no run until it is first due.
     let Some(last) = pass.service.present_run().copied() else {
         return;
     };
@@ -50,7 +51,7 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
         pass.run = run.number;
         let present = present.iter().filter(|task| task.run == run.number);
         let present = present.copied().collect();
-        // The last run takes the places of those that have ended.
+        // The last run takes over the slots of earlier runs.
         let before = match run.number == last.number {
             true => earlier.clone(),
             false => Vec::new(),
@@ -68,11 +69,11 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
     }
 }
 
-/// The service with another run, if one is due.
+/// Returns the service with a new or skipped run, if one is due.
 fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
     let service = pass.service;
     let schedule = service.spec.as_ref()?.schedule.as_ref()?;
-    // The border lets in only what parses.
+    // A validated schedule always parses.
     let timer = Timer::parse(schedule).ok()?;
     let known = service.runs.iter().map(|run| run.due_at.as_ref());
     let known = known.chain([service.revised_at.as_ref()]).flatten();
@@ -82,7 +83,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
         pass.decision.wake(next);
         return None;
     }
-    // Of all that were missed while no manager led, the last one.
+    // Of the runs that were missed while there was no leader, start only the last.
     let due = timer.last_until(pass.now).filter(|due| *due > next);
     let (now, due) = (
         Some(timestamp(pass.now)),
@@ -101,7 +102,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
 }
 
 fn write(pass: &mut Pass<'_>, service: Service) {
-    // Apply keeps the specs before, which may be larger than a transaction.
+    // Apply maintains the history, which may be larger than a transaction.
     let service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -111,7 +112,7 @@ fn write(pass: &mut Pass<'_>, service: Service) {
     pass.decision.push(vec![written]);
 }
 
-/// Slots from 1 to the number of tasks that are to end well; so many at once go on.
+/// Decides a replicated job's slots, from 1 to its total, within its concurrency limit.
 fn numbered<'a>(
     pass: &mut Pass<'a>,
     job: &ReplicatedJob,
@@ -138,7 +139,7 @@ fn numbered<'a>(
         .collect();
     let mut slots = Vec::with_capacity(places.len());
     for (number, tasks) in places {
-        slots.push(pass.settle(Place::Number(number), tasks, true));
+        slots.push(pass.settle(SlotKey::Number(number), tasks, true));
     }
     let go_on = slots.iter().filter(|slot| !slot.finished).count() as u64;
     let places = job.at_once().saturating_sub(go_on);
@@ -147,13 +148,13 @@ fn numbered<'a>(
         .take(usize::try_from(places).unwrap_or(usize::MAX))
     {
         let before = before.remove(&number).unwrap_or_default();
-        slots.push(pass.fill(Place::Number(number), before));
+        slots.push(pass.fill(SlotKey::Number(number), before));
     }
     slots
 }
 
-/// One on each node that fits, and how many these are. Nodes that come later have theirs, too; by the clock they wait for
-/// the next run.
+/// Decides a global job's slots, one per eligible node, and returns the desired count. Nodes that
+/// join later also get a task, except that a finished scheduled run is not reopened.
 fn on_nodes<'a>(
     pass: &mut Pass<'a>,
     run: &JobRun,
@@ -169,7 +170,7 @@ fn on_nodes<'a>(
     let (mut slots, mut made) = (Vec::new(), 0);
     for node in pass.state.nodes() {
         let tasks = places.remove(node.id.as_str()).unwrap_or_default();
-        let place = Place::Node(&node.id);
+        let place = SlotKey::Node(&node.id);
         let is_awaited = tasks.iter().any(|task| pass.keeps(task));
         if !(is_awaited || may_stay(node, &pass.constraints)) || !fits(node, pass.service) {
             for task in tasks.iter().filter(|task| is_wanted(task)) {
@@ -183,7 +184,7 @@ fn on_nodes<'a>(
             slots.push(pass.fill(place, before.copied().collect()));
         }
     }
-    // Their nodes were removed.
+    // The remaining tasks belong to removed nodes.
     for task in places
         .into_values()
         .flatten()
@@ -191,12 +192,12 @@ fn on_nodes<'a>(
     {
         pass.decision.push(vec![desire(task, TaskState::Shutdown)]);
     }
-    // Without a node that takes it, it waits for one.
+    // Without an eligible node, the run waits for one.
     let wanted = slots.len().max(1) as u64;
     (slots, wanted)
 }
 
-/// The run as its slots show it. It has ended when all of them are there, and none will have another task.
+/// Derives the run's state from its slots. It has ended when all slots exist and are finished.
 fn outcome(run: &JobRun, slots: &[Slot<'_>], wanted: u64, now: Duration) -> JobRun {
     let has_ended = slots.len() as u64 >= wanted && slots.iter().all(|slot| slot.finished);
     if !has_ended {
@@ -220,7 +221,7 @@ fn outcome(run: &JobRun, slots: &[Slot<'_>], wanted: u64, now: Duration) -> JobR
     let ended = ended.map(|task| created_at(task)).max();
     JobRun {
         state: state.into(),
-        // Not before its last task was made, whatever the clocks say.
+        // Despite clock skew, a run never ends before its last task was created.
         ended_at: run
             .ended_at
             .or_else(|| Some(timestamp(now.max(ended.unwrap_or_default())))),

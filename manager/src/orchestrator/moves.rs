@@ -1,22 +1,23 @@
-//! Tasks that are on the wrong node: it is being drained, has too much to do, or is down.
+//! Moves tasks off nodes that are draining or overloaded, and sidelines tasks on down nodes.
 //!
-//! A task never moves itself. Its slot gets another one, as in an update, and no more slots at a time than in an update.
+//! A task itself never moves: its slot gets a new task, as in an update and with the same
+//! parallelism.
 
 use swarm_proto::v1::{Task, UpdateOrder, object};
 
 use super::dirty::{config, move_order};
-use super::silence::excused_until;
+use super::node_down::excused_until;
 use super::slot::{Pass, Slot};
-use super::update::{both, is_on_its_way};
+use super::update::{has_old_and_new, is_in_progress};
 use super::view::{is_good, is_lost, update};
 
-/// Begins as many moves as the service can bear now.
+/// Starts as many moves as the service's parallelism allows.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     if !slots.iter().any(|slot| slot.moves) {
         return;
     }
     follow_tasks(pass);
-    // No replacement has worked: a task that was only to even out the nodes stays.
+    // If all replacements failed, cancel a move that was only for rebalancing.
     for slot in slots
         .iter()
         .filter(|slot| slot.moves && slot.clean.is_none() && !slot.touched)
@@ -33,12 +34,12 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         }
     }
     let busy = match move_order(pass.service) {
-        UpdateOrder::StartFirst => slots.iter().filter(|slot| both(slot)).count(),
-        // Each replica that is missing counts, whatever the reason, and each that an update may stop.
+        UpdateOrder::StartFirst => slots.iter().filter(|slot| has_old_and_new(slot)).count(),
+        // Count every missing replica, whatever the reason, and every one that an update may stop.
         UpdateOrder::StopFirst => slots
             .iter()
             .filter(|slot| {
-                is_on_its_way(slot) || !slot.may_start || (slot.dirty.is_some() && !slot.moves)
+                is_in_progress(slot) || !slot.may_start || (slot.dirty.is_some() && !slot.moves)
             })
             .count(),
     };
@@ -54,8 +55,8 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     }
 }
 
-/// Takes tasks that are kept on a node that is down out of balancing, and puts them back. Where no other task serves they
-/// stay in: the node may only have lost its managers.
+/// Takes tasks that are kept on a down node out of load balancing, and restores them later. If no
+/// other task is serving, they stay in: the node may only have lost contact with the managers.
 pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     let (state, now) = (pass.state, pass.now);
     let excuse = |task: &Task| {
@@ -94,7 +95,7 @@ pub(crate) fn sideline(pass: &mut Pass<'_>, slots: &[Slot<'_>]) {
     }
 }
 
-/// Has the service looked at again whenever one of its tasks comes forward.
+/// Requests a new decision whenever one of the service's own tasks changes.
 fn follow_tasks(pass: &mut Pass<'_>) {
     pass.decision.waits_for.push(pass.service.name().to_owned());
 }

@@ -1,4 +1,4 @@
-//! Deletes tasks that nobody needs any more, and gives up those on nodes that are gone.
+//! Deletes tasks beyond the history limit, and orphans the tasks of nodes that stay down.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use swarm_store::State;
 use super::view::{created_at, has_ended, is_lost, is_wanted, remove, report, updated_at};
 use super::{Decision, restart};
 use crate::clock::{since_epoch, timestamp};
-use crate::scheduler::Homes;
+use crate::scheduler::VolumeAffinity;
 
 /// Cleans up after a service, leaving alone the tasks that this pass has already `touched`.
 pub(crate) fn decide(
@@ -32,13 +32,13 @@ pub(crate) fn decide(
         restart::history_needed(&restart::policy(service))
     });
     let limit = usize::try_from(limit).unwrap_or(usize::MAX).max(needed);
-    // A service that is gone, or has none any more, leaves its volumes to whoever wants them.
-    let homes = service.filter(|service| {
+    // Volume affinity ends when the service is removed or no longer has volumes.
+    let affinity = service.filter(|service| {
         let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         let container = spec.and_then(|spec| spec.container.as_ref());
         container.is_some_and(level::has_volumes)
     });
-    let homes = homes.map(|service| Homes::of(state, &service.id));
+    let affinity = affinity.map(|service| VolumeAffinity::of(state, &service.id));
     let mut slots: BTreeMap<(u64, &str), History<'_>> = BTreeMap::new();
     for task in state.tasks_of_service(service_id) {
         let place = (
@@ -57,7 +57,7 @@ pub(crate) fn decide(
         if touched.contains(&task.id) {
             continue;
         }
-        // What a run has done already would be done again.
+        // Keep the completed tasks of an active run, or their work would be repeated.
         let counts = |service: &Arc<Service>| {
             let last = service.present_run().map(|run| run.number);
             let goes_on = |run: &JobRun| run.state() == RunState::Running;
@@ -67,8 +67,9 @@ pub(crate) fn decide(
         if task.state() == TaskState::Complete && service.is_some_and(counts) {
             continue;
         }
-        // Also if its slot was given up: a service that is scaled up again has its data again.
-        if has_ended(task) && homes.as_ref().is_some_and(|homes| homes.is_known_by(task)) {
+        // Keep the task that locates a slot's volumes, even after a scale-down, so that scaling up
+        // again finds the data.
+        if has_ended(task) && affinity.as_ref().is_some_and(|affinity| affinity.is_recorded_by(task)) {
             continue;
         }
         let node = state.node(&task.node_id);
@@ -88,7 +89,8 @@ pub(crate) fn decide(
     }
 }
 
-/// Removes what belongs to no service and whose node is gone, or has been silent for so long that its addresses are given back.
+/// Removes standalone containers' attachments whose node is gone, or has been down for so long that
+/// their addresses are released.
 pub(crate) fn decide_attachments(state: &State, now: Duration, decision: &mut Decision) {
     for attachment in state.tasks_of_service("") {
         let node = state.node(&attachment.node_id);
@@ -109,7 +111,7 @@ struct History<'a> {
 
 impl History<'_> {
     fn trim(mut self, limit: usize, decision: &mut Decision) {
-        // A slot that has finished is known by its last task.
+        // A finished slot keeps its last task, which records that it has finished.
         let keep = limit.max(usize::from(!self.live));
         let Some(surplus) = self.past.len().checked_sub(keep) else {
             return;
@@ -125,7 +127,7 @@ impl History<'_> {
     }
 }
 
-/// Gives up a task on a node that has been silent for too long.
+/// Marks a task as orphaned if its node has been down for too long.
 fn orphan(task: &Task, node: Option<&Arc<Node>>, now: Duration, decision: &mut Decision) {
     let Some(node) = node.filter(|node| is_lost(node)) else {
         return;

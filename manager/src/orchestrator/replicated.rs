@@ -1,4 +1,4 @@
-//! Services with a number of replicas.
+//! Orchestrates replicated services.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
-use super::slot::{Pass, Place, Slot};
+use super::slot::{Pass, SlotKey, Slot};
 use super::view::{desire, give_up, is_good, is_live, on_lost_node};
 use super::{CREATE_MAX, Decision};
 
@@ -18,7 +18,7 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
         if task.desired_state() == TaskState::Remove {
             leaving.entry(task.slot).or_default().push(task);
         } else if task.slot == 0 {
-            // From the time when the service was global.
+            // A leftover from when the service was global.
             pass.decision.push(vec![desire(task, TaskState::Remove)]);
         } else {
             slots.entry(task.slot).or_default().push(task);
@@ -38,17 +38,17 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, replicas: u64) -> Vec<Slot<'a>> {
     let mut settled = Vec::with_capacity(slots.len() + missing);
     for (number, mut tasks) in slots {
         tasks.extend(leaving.remove(&number).unwrap_or_default());
-        settled.push(pass.settle(Place::Number(number), tasks, true));
+        settled.push(pass.settle(SlotKey::Number(number), tasks, true));
     }
     for number in free {
         let before = leaving.remove(&number).unwrap_or_default();
-        settled.push(pass.fill(Place::Number(number), before));
+        settled.push(pass.fill(SlotKey::Number(number), before));
     }
     settled
 }
 
-/// Which slots to give up: first those that do not run, then those on nodes with
-/// the most tasks of the service, then the highest numbers.
+/// Chooses the slots to remove: first those that are not running, then those on the nodes with the
+/// most tasks of the service, then the highest numbers.
 fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) -> Vec<u64> {
     if count == 0 {
         return Vec::new();
@@ -73,7 +73,7 @@ fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) 
         .map(|(_, number)| number.0)
         .take(count)
         .collect();
-    // The fullest node first; each of its slots that goes makes it less full.
+    // Always take from the node with the most remaining slots.
     let mut nodes: std::collections::BinaryHeap<_> = by_node
         .into_values()
         .map(|numbers| (numbers.len(), numbers.last().copied(), numbers))
@@ -89,7 +89,7 @@ fn surplus(state: &State, slots: &BTreeMap<u64, Vec<&Arc<Task>>>, count: usize) 
     chosen
 }
 
-/// The service is gone: so must its tasks be.
+/// Removes the tasks of a deleted service.
 pub(crate) fn remove_all(state: &State, service_id: &str, decision: &mut Decision) {
     for task in state.tasks_of_service(service_id) {
         if task.desired_state() != TaskState::Remove {

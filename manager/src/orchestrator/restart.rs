@@ -1,7 +1,7 @@
-//! Whether, and when, an ended task gets a successor in its slot.
+//! Applies the restart policy: whether and when an ended task gets a successor in its slot.
 //!
-//! Everything is derived from the tasks of the slot: the count of restarts in a
-//! row travels from task to task, so no leader needs to remember it.
+//! Everything is derived from the slot's tasks. Each task passes the count of consecutive restarts
+//! to its successor, so the leader keeps no state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,29 +10,29 @@ use swarm_proto::defaults::{RESTART_BACKOFF_MAX, RESTART_DELAY};
 use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Task, TaskState};
 
 use super::view::{created_at, ended_by_itself, ran_for, updated_at};
-use crate::clock::{CLOCKS_DIFFER, since_epoch, span};
-use crate::timing::{PROVEN, RESTART_MIN, RESTART_MIN_GROWN};
+use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span};
+use crate::timing::{STABLE_AFTER, RESTART_MIN, RESTART_MIN_CAP};
 
-/// What comes after a task.
+/// The restart decision for an ended task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// A successor at once: the cluster ended the task, not the task itself.
+    /// Restart immediately, because the cluster stopped the task or its spec changed.
     Now {
-        /// Its count of restarts.
+        /// The successor's restart count.
         restarts: u32,
     },
-    /// A successor after a delay.
+    /// Restart after a delay.
     After {
         /// The delay, from the time at which the decision is made.
         delay: Duration,
-        /// Its count of restarts.
+        /// The successor's restart count.
         restarts: u32,
     },
-    /// None: the policy says so.
+    /// The policy forbids a restart.
     Never,
 }
 
-/// The policy of a service. A job's task that has ended well is never started again.
+/// Returns the service's restart policy. A job's completed task is never restarted.
 pub(crate) fn policy(service: &Service) -> RestartPolicy {
     let spec = service.spec.as_ref();
     let task = spec.and_then(|spec| spec.task.as_ref());
@@ -43,7 +43,7 @@ pub(crate) fn policy(service: &Service) -> RestartPolicy {
     policy
 }
 
-/// Tasks of one slot that must be kept for the count of attempts.
+/// Returns how many tasks per slot must be kept to count the attempts within the window.
 pub(crate) fn history_needed(policy: &RestartPolicy) -> usize {
     const MOST: u64 = 1000;
     match span(policy.window.as_ref(), Duration::ZERO) {
@@ -52,8 +52,8 @@ pub(crate) fn history_needed(policy: &RestartPolicy) -> usize {
     }
 }
 
-/// What comes after `last`, the newest of the `slot`'s tasks, none of which is live.
-/// `same_spec` says whether the successor would be made from the same spec.
+/// Decides what follows `last`, the newest of the `slot`'s tasks, none of which is live.
+/// `same_spec` is whether the successor would have the same spec.
 pub(crate) fn next(
     policy: &RestartPolicy,
     last: &Task,
@@ -79,12 +79,12 @@ pub(crate) fn next(
     if policy.max_attempts > 0 && attempts(last, slot, window) >= policy.max_attempts {
         return Next::Never;
     }
-    let in_a_row = if has_proved(policy, last) {
+    let in_a_row = if ran_stably(policy, last) {
         0
     } else {
         last.restarts
     };
-    // Without a window the attempts are counted for ever, so their count is never forgotten.
+    // Without a window, attempts are counted forever, so the count is never reset.
     let counts_for_ever = policy.max_attempts > 0 && window.is_zero();
     let counted = if counts_for_ever {
         last.restarts
@@ -97,11 +97,11 @@ pub(crate) fn next(
     }
 }
 
-/// The task ended by itself before its program ran: what it needs was refused, and may be there later.
-pub(crate) fn was_refused(task: &Task) -> bool {
+/// Whether the task failed before its program ran, for lack of something that may exist later.
+pub(crate) fn was_rejected(task: &Task) -> bool {
     let status = task.status.as_ref();
     let container = status.and_then(|status| status.container.as_ref());
-    // The report that it runs may be missing: a program that ends at once overtakes it.
+    // A program that exits immediately may never be reported as running.
     let exited = container.is_some_and(|container| container.exit_code != 0);
     ended_by_itself(task)
         && task.state() != TaskState::Complete
@@ -109,38 +109,38 @@ pub(crate) fn was_refused(task: &Task) -> bool {
         && !exited
 }
 
-/// When a task that was itself still waiting for its time would have been started, if a clock that was right says so.
+/// Returns the end of the task's restart delay, unless a clock that was ahead wrote it.
 pub(crate) fn was_held_until(task: &Task, now: Duration) -> Option<Duration> {
-    let knows = created_at(task) <= now + CLOCKS_DIFFER;
+    let knows = created_at(task) <= now + CLOCK_SKEW_MAX;
     task.not_before.as_ref().map(since_epoch).filter(|_| knows)
 }
 
-fn has_proved(policy: &RestartPolicy, task: &Task) -> bool {
-    let proven_after = match span(policy.window.as_ref(), Duration::ZERO) {
-        Duration::ZERO => PROVEN,
+fn ran_stably(policy: &RestartPolicy, task: &Task) -> bool {
+    let stable_after = match span(policy.window.as_ref(), Duration::ZERO) {
+        Duration::ZERO => STABLE_AFTER,
         window => window,
     };
-    ran_for(task).is_some_and(|ran| ran >= proven_after)
+    ran_for(task).is_some_and(|ran| ran >= stable_after)
 }
 
-/// How many programs of this slot have ended too soon in a row, the last one included; 0 if that was refused
-/// or has proved itself. As far as the slot's history goes, which is as far as the delay grows.
+/// Counts the slot's consecutive early exits, including `last`. Returns 0 if `last` was rejected or
+/// ran stably. The slot's history limits the count, but is long enough for the maximum backoff.
 fn crashes(policy: &RestartPolicy, last: &Task, slot: &[&Arc<Task>]) -> u32 {
-    if was_refused(last) || has_proved(policy, last) {
+    if was_rejected(last) || ran_stably(policy, last) {
         return 0;
     }
     let before = slot.iter().rev().filter(|task| task.id != last.id);
     let in_a_row = before
-        .take_while(|task| task.spec_version == last.spec_version && !has_proved(policy, task))
-        .filter(|task| ended_by_itself(task) && !was_refused(task));
+        .take_while(|task| task.spec_version == last.spec_version && !ran_stably(policy, task))
+        .filter(|task| ended_by_itself(task) && !was_rejected(task));
     u32::try_from(in_a_row.count())
         .unwrap_or(u32::MAX)
         .saturating_add(1)
 }
 
-/// The wait before the next restart after `in_a_row` of them, of which the last `crashes` had run.
+/// Returns the delay after `in_a_row` consecutive restarts, of which the last `crashes` had run.
 ///
-/// A delay that somebody has chosen is kept to. The default one doubles while a program keeps ending.
+/// A configured delay is used as is, above a small minimum. The default delay doubles per crash.
 fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
     let doubled = |times: u32| 1_u32.checked_shl(times).unwrap_or(u32::MAX);
     match policy.delay.as_ref() {
@@ -149,13 +149,13 @@ fn delay(policy: &RestartPolicy, in_a_row: u32, crashes: u32) -> Duration {
                 0 => Duration::ZERO,
                 _ => RESTART_MIN.saturating_mul(doubled(in_a_row)),
             };
-            span(Some(chosen), RESTART_DELAY).max(least.min(RESTART_MIN_GROWN))
+            span(Some(chosen), RESTART_DELAY).max(least.min(RESTART_MIN_CAP))
         }
         None => RESTART_DELAY * doubled(crashes.saturating_sub(1)).min(RESTART_BACKOFF_MAX),
     }
 }
 
-/// Restarts within the window that ends when the newest task has ended.
+/// Counts the restarts within the window that ends when the newest task ended.
 fn attempts(last: &Task, slot: &[&Arc<Task>], window: Duration) -> u64 {
     if window.is_zero() {
         return u64::from(last.restarts);
@@ -213,7 +213,7 @@ mod tests {
         next(policy, task, &[task], true)
     }
 
-    /// The delays after each of these tasks of one slot, in milliseconds.
+    /// Returns the delay after each of these tasks of one slot, in milliseconds.
     fn delays(policy: &RestartPolicy, tasks: &[Arc<Task>]) -> Vec<u128> {
         let delay = |count: usize| {
             let slot: Vec<&Arc<Task>> = tasks[..count].iter().collect();
@@ -235,14 +235,14 @@ mod tests {
     }
 
     #[test]
-    fn the_default_delay_doubles_up_to_half_a_minute_while_programs_end() {
+    fn the_default_delay_doubles_up_to_half_a_minute_on_crashes() {
         let tasks = in_a_row(|_, _| ());
         let policy = RestartPolicy::default();
         assert_eq!(
             delays(&policy, &tasks),
             [5000, 10_000, 20_000, 30_000, 30_000, 30_000]
         );
-        // A port that was taken in between says nothing about the program.
+        // Rejections, such as for a port in use, do not increase the backoff.
         let tasks = in_a_row(|at, task| {
             if at < 4 {
                 task.running_since = None;
@@ -252,7 +252,7 @@ mod tests {
             delays(&policy, &tasks),
             [5000, 5000, 5000, 5000, 5000, 10_000]
         );
-        // One that ended before anybody heard that it ran has run all the same.
+        // A task that exited before it was reported as running counts as a crash.
         let tasks = in_a_row(|_, task| {
             task.running_since = None;
             task.status.as_mut().unwrap().container = Some(ContainerStatus {
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_delay_is_kept_to_and_none_at_all_is_no_spinning() {
+    fn a_configured_delay_is_used_and_a_zero_delay_does_not_spin() {
         let tasks = in_a_row(|_, _| ());
         for (chosen, expected) in [
             (7, [7000; 6]),
@@ -284,7 +284,7 @@ mod tests {
         let mut task = ended(TaskState::Failed, 10, 4);
         Arc::make_mut(&mut task).running_since = Some(timestamp(seconds(10)));
         Arc::make_mut(&mut task).meta.as_mut().unwrap().updated_at =
-            Some(timestamp(seconds(10) + PROVEN));
+            Some(timestamp(seconds(10) + STABLE_AFTER));
         assert_eq!(
             after(&RestartPolicy::default(), &task),
             Next::After {
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_condition_decides_who_is_restarted() {
+    fn the_condition_decides_which_tasks_are_restarted() {
         let policy = |condition: RestartCondition| RestartPolicy {
             condition: condition.into(),
             ..RestartPolicy::default()
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_ended_is_replaced_at_once() {
+    fn a_task_that_the_cluster_stopped_is_replaced_at_once() {
         for state in [TaskState::Shutdown, TaskState::Orphaned, TaskState::Running] {
             let task = ended(state, 1, 3);
             assert_eq!(
@@ -369,7 +369,7 @@ mod tests {
             next(&policy, &tasks[2], &sparse, true),
             Next::After { .. }
         ));
-        // One that has run for longer than the window has forgotten the attempts before it.
+        // After a task has run for longer than the window, earlier attempts no longer count.
         let mut last = Arc::clone(&tasks[2]);
         Arc::make_mut(&mut last).meta.as_mut().unwrap().updated_at = Some(timestamp(seconds(300)));
         let slot = [&tasks[0], &tasks[1], &last];

@@ -1,8 +1,8 @@
-//! Makes nodes managers and workers, as their specs ask.
+//! Promotes and demotes nodes to their desired roles.
 //!
-//! A promotion changes the role at once: the node renews its certificate and
-//! joins the raft group by itself. A demotion takes the member out of the group
-//! first; only then does the node lose the role. [`decide`] is pure; [`run`] is the leader's loop.
+//! A promotion changes the role at once: the node renews its certificate and joins the Raft group
+//! by itself. A demotion first removes the member from the group, and only then changes the role.
+//! [`decide`] is pure; [`run`] is the leader loop.
 
 use std::collections::BTreeMap;
 
@@ -15,21 +15,21 @@ use super::view::update;
 use crate::leader::{ActionGroup, Feed, LoopContext, sleep_until};
 use crate::timing::MEMBERS_RETRY;
 
-/// What one node's role needs next.
+/// The next step of a node's role change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Write its new role.
+    /// Write the node's new role.
     Write(ActionGroup),
-    /// Take its member out of the raft group, then look again.
+    /// Remove the node from the Raft group, then decide again.
     RemoveMember {
         /// The node.
         node: NodeId,
-        /// Its member.
+        /// The node's Raft ID.
         raft_id: u64,
     },
 }
 
-/// The next step for each node whose role is not the one that is wanted.
+/// Returns the next step for each node whose role differs from its desired role.
 #[must_use]
 pub fn decide(state: &State, members: &[Member]) -> Vec<Step> {
     let nodes = state.nodes();
@@ -63,10 +63,10 @@ fn step(node: &Node, members: &[Member]) -> Option<Step> {
     }
 }
 
-/// Follows desired roles until the term ends.
+/// Reconciles roles until the term ends.
 pub(crate) async fn run(context: LoopContext) {
     let mut feed = Feed::new(&context);
-    // Why a demotion waits, by node: said once, not at every try.
+    // The last logged reason for each blocked demotion, so that retries do not repeat it.
     let mut reasons: BTreeMap<NodeId, String> = BTreeMap::new();
     loop {
         let members = context.consensus.members();
@@ -82,7 +82,7 @@ pub(crate) async fn run(context: LoopContext) {
                 fed = feed.next(&context) => fed,
             };
             let Some(changes) = fed else { return };
-            // Of thousands of nodes that change, hardly one changes its role.
+            // Few node changes affect a role, so check before running a full pass.
             let now = context.consensus.members();
             let mut events = changes.iter().flat_map(|change| change.events.iter());
             let to_do = |event: &Event| match event {
@@ -98,11 +98,11 @@ pub(crate) async fn run(context: LoopContext) {
     }
 }
 
-/// Takes all steps that can be taken now. `false` when something is to be tried again.
+/// Takes all steps that are possible now. Returns `false` if a retry is needed.
 async fn pass(context: &LoopContext, reasons: &mut BTreeMap<NodeId, String>) -> bool {
     let mut done = true;
     let mut removed = true;
-    // A member that was removed lets its node's role follow at once.
+    // After removing a member, run again to change its node's role at once.
     while std::mem::take(&mut removed) {
         done = true;
         let state = context.consensus.store().state();
@@ -126,7 +126,7 @@ async fn pass(context: &LoopContext, reasons: &mut BTreeMap<NodeId, String>) -> 
                             done = false;
                             let reason = error.to_string();
                             if reasons.get(&node) != Some(&reason) {
-                                tracing::warn!(%node, raft_id, %reason, "cannot be demoted now");
+                                tracing::warn!(%node, raft_id, %reason, "cannot demote the node yet");
                                 reasons.insert(node, reason);
                             }
                         }

@@ -1,7 +1,7 @@
-//! The leader's loop around the orchestrator.
+//! The leader loop that runs the orchestrator.
 //!
-//! Events say which services to look at, never what to do: each look reads the
-//! newest state. A new leader looks at all of them.
+//! Events only select which services to reconcile; each decision reads the newest state. A new
+//! leader reconciles all services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use tokio::time::Instant;
 
 use super::decide;
 use super::view::{availability, is_good, is_lost};
-use crate::leader::{ActionGroup, Feed, LoopContext, Turn, sleep_until, weight};
+use crate::leader::{ActionGroup, Feed, LoopContext, YieldBudget, sleep_until, weight};
 use crate::timing::{RETRY, TIMER_MAX};
 
-/// Once a pass has decided so many changes, it proposes them before it goes on.
+/// Number of changes after which a pass ends and proposes them.
 const CHANGES_MAX: usize = 10_000;
-/// Once so many tasks were looked at, it ends as well: what happens meanwhile is to be taken in, too.
+/// Number of visited tasks after which a pass ends, so that new events are not delayed.
 const LOOKED_MAX: usize = 10_000;
 
-/// Keeps tasks as services want them until the term ends.
+/// Reconciles tasks with their services until the term ends.
 pub(crate) async fn run(context: LoopContext) {
     let mut feed = Feed::new(&context);
-    let mut agenda = Agenda::default();
-    let mut turn = Turn::default();
-    agenda.add_all(feed.state());
+    let mut queue = WorkQueue::default();
+    let mut budget = YieldBudget::default();
+    queue.add_all(feed.state());
     loop {
-        if let Some((seen, groups)) = agenda.work(&context, &mut turn).await {
+        if let Some((seen, groups)) = queue.work(&context, &mut budget).await {
             let proposed = tokio::select! {
                 () = context.cancel.cancelled() => return,
                 proposed = context.propose_groups(groups) => proposed,
@@ -43,53 +43,53 @@ pub(crate) async fn run(context: LoopContext) {
                     return;
                 }
                 feed = Feed::new(&context);
-                agenda.add_all(feed.state());
+                queue.add_all(feed.state());
             }
-            // Somebody was faster. What they have changed may be too little to wake anybody.
+            // A concurrent write won, and its event may be too minor to trigger a new decision.
             for action in proposed.refused.iter().flatten() {
-                agenda.look_again(&seen, action);
+                queue.retry_later(&seen, action);
             }
         }
         let fed = tokio::select! {
             biased;
             () = context.cancel.cancelled() => return,
             fed = feed.next(&context) => fed,
-            () = std::future::ready(()), if !agenda.dirty.is_empty() => continue,
-            () = sleep_until(agenda.next_timer()) => continue,
-            () = sleep_until(agenda.again_at) => {
-                agenda.add_refused();
+            () = std::future::ready(()), if !queue.dirty.is_empty() => continue,
+            () = sleep_until(queue.next_timer()) => continue,
+            () = sleep_until(queue.again_at) => {
+                queue.add_refused();
                 continue;
             }
         };
-        agenda.add_refused();
+        queue.add_refused();
         let Some(changes) = fed else { return };
-        let observe = |state: &State, events: &[Event]| agenda.observe(state, events);
-        turn.each(&changes, observe).await;
+        let observe = |state: &State, events: &[Event]| queue.observe(state, events);
+        budget.each(&changes, observe).await;
     }
 }
 
-/// Which services to look at, now and later.
+/// The services to reconcile, now and later.
 #[derive(Debug, Default)]
-struct Agenda {
+struct WorkQueue {
     dirty: BTreeSet<ServiceId>,
-    /// Services with a refused decision: looked at again when anything has changed, and at
-    /// `again_at` at the latest; not at once, for what is always refused must not spin.
+    /// Services with a rejected decision. They are retried at the next change, or at `again_at` at
+    /// the latest, but not immediately: a decision that is always rejected would spin.
     refused: BTreeSet<ServiceId>,
     again_at: Option<Instant>,
-    /// By the time that passes, whatever becomes of the clock; who is due reads the clock again.
+    /// Timers on the monotonic clock. A service that is due reads the wall clock again.
     timers: BTreeSet<(Instant, ServiceId)>,
     timer_of: BTreeMap<ServiceId, Instant>,
-    /// Who waits for services of these names.
+    /// For each service name, the services that wait for it.
     waiting: BTreeMap<String, BTreeSet<ServiceId>>,
 }
 
-impl Agenda {
-    /// Decides for services that are due, until there is enough to propose. Also returns the
-    /// state that was looked at.
+impl WorkQueue {
+    /// Decides for due services until there is enough to propose. Also returns the state that the
+    /// decisions are based on.
     async fn work(
         &mut self,
         context: &LoopContext,
-        turn: &mut Turn,
+        budget: &mut YieldBudget,
     ) -> Option<(Arc<State>, Vec<ActionGroup>)> {
         let (now, instant) = (context.now(), Instant::now());
         while let Some((at, _)) = self.timers.first()
@@ -115,7 +115,7 @@ impl Agenda {
             let decision = decide(&state, &service, now, &mut next_id);
             let decided: usize = decision.groups.iter().flatten().map(weight).sum();
             let tasks = state.count_of_service(&service) + 1;
-            turn.spent(tasks + decided).await;
+            budget.spent(tasks + decided).await;
             changes += decided;
             looked += tasks;
             groups.extend(decision.groups);
@@ -127,8 +127,8 @@ impl Agenda {
         Some((state, groups))
     }
 
-    /// The action was refused: its service is looked at again soon. `seen` is what it was decided from.
-    fn look_again(&mut self, seen: &State, action: &StoreAction) {
+    /// Schedules a retry for the service of a rejected action, which was decided from `seen`.
+    fn retry_later(&mut self, seen: &State, action: &StoreAction) {
         if let Some(service) = service_of(seen, action) {
             self.refused.insert(service);
             self.again_at.get_or_insert_with(|| Instant::now() + RETRY);
@@ -140,11 +140,11 @@ impl Agenda {
         self.again_at = None;
     }
 
-    /// Notes what a service waits for, in place of what it has waited for.
+    /// Replaces the list of services that `service` waits for.
     fn waits(&mut self, service: &ServiceId, names: Vec<String>) {
-        self.waiting.retain(|_, who| {
-            who.remove(service);
-            !who.is_empty()
+        self.waiting.retain(|_, waiters| {
+            waiters.remove(service);
+            !waiters.is_empty()
         });
         for name in names {
             self.waiting
@@ -154,10 +154,10 @@ impl Agenda {
         }
     }
 
-    /// Looks at those who wait for the service.
+    /// Queues the services that wait for `service`.
     fn add_waiting(&mut self, service: Option<&Arc<Service>>) {
-        if let Some(who) = service.and_then(|service| self.waiting.get(service.name())) {
-            self.dirty.extend(who.iter().cloned());
+        if let Some(waiters) = service.and_then(|service| self.waiting.get(service.name())) {
+            self.dirty.extend(waiters.iter().cloned());
         }
     }
 
@@ -178,7 +178,7 @@ impl Agenda {
     fn add_all(&mut self, state: &State) {
         self.dirty
             .extend(state.services().map(|service| ServiceId::from(&service.id)));
-        // Tasks whose service was removed while nobody looked.
+        // Include tasks whose service was removed while this loop was not running.
         for task in state.tasks() {
             if !self.dirty.contains(task.service_id.as_str()) {
                 self.dirty.insert(ServiceId::from(&task.service_id));
@@ -186,7 +186,7 @@ impl Agenda {
         }
     }
 
-    /// Takes in what has happened; `state` is as it was after that.
+    /// Queues the services that the events affect. `state` is the state after the events.
     fn observe(&mut self, state: &State, events: &[Event]) {
         for event in events {
             match event {
@@ -203,7 +203,7 @@ impl Agenda {
                     }
                     if let Some(task) = task
                         && task_differs(old.as_deref(), new.as_deref())
-                        && !goes_as_wanted(state, old.as_deref(), new.as_deref())
+                        && !is_normal_progress(state, old.as_deref(), new.as_deref())
                     {
                         self.dirty.insert(ServiceId::from(&task.service_id));
                     }
@@ -234,7 +234,7 @@ impl Agenda {
         }
     }
 
-    /// Services with a task on the node, and those that want one on every node.
+    /// Queues the services with a task on the node, and all global services.
     fn add_node(&mut self, state: &State, node_id: &str) {
         for task in state.tasks_on_node(node_id) {
             self.dirty.insert(ServiceId::from(&task.service_id));
@@ -249,7 +249,7 @@ impl Agenda {
     }
 }
 
-/// The service that an action is about.
+/// Returns the service that an action concerns.
 fn service_of(state: &State, action: &StoreAction) -> Option<ServiceId> {
     let task = |id: &str| Some(state.task(id)?.service_id.clone());
     let id = match action.action.as_ref()? {
@@ -266,7 +266,7 @@ fn service_of(state: &State, action: &StoreAction) -> Option<ServiceId> {
     Some(ServiceId::from(&id))
 }
 
-/// Whether what decides over a task has changed: most reports are of progress only.
+/// Whether a task changed in a way that affects decisions. Most reports show only progress.
 fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
     let (Some(old), Some(new)) = (old, new) else {
         return true;
@@ -279,7 +279,7 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
             state >= TaskState::Running,
             is_terminal(state),
         );
-        // An update may have to make room for it.
+        // An update may have to make room for an unschedulable task.
         let status = task.status.as_ref().filter(|_| task.node_id.is_empty());
         let waits = status.is_some_and(|status| status.reason.is_some());
         (
@@ -293,17 +293,17 @@ fn task_differs(old: Option<&Task>, new: Option<&Task>) -> bool {
     seen(old) != seen(new)
 }
 
-/// Whether all there is to see is that a task of the newest spec comes forward, on a node where
-/// it may stay, while no update waits for it: then there is nothing to decide. A large service
-/// would be looked at from end to end for each of its tasks that starts.
-fn goes_as_wanted(state: &State, old: Option<&Task>, new: Option<&Task>) -> bool {
+/// Whether the change is only the normal progress of an up-to-date task, on a node where it may
+/// stay, with no update waiting for it. Skipping those changes saves a full scan of a large service
+/// for each task that starts.
+fn is_normal_progress(state: &State, old: Option<&Task>, new: Option<&Task>) -> bool {
     let (Some(old), Some(new)) = (old, new) else {
         return false;
     };
     let Some(service) = state.service(&new.service_id) else {
         return false;
     };
-    let comes_forward = old.desired_state == new.desired_state
+    let progresses = old.desired_state == new.desired_state
         && !new.moving
         && new.desired_state() == TaskState::Running
         && !is_terminal(new.state())
@@ -315,7 +315,7 @@ fn goes_as_wanted(state: &State, old: Option<&Task>, new: Option<&Task>) -> bool
                 UpdateState::Completed | UpdateState::RollbackCompleted
             )
     });
-    comes_forward
+    progresses
         && !updating
         && new.spec_version == service.spec_version
         && !is_constrained(service)
@@ -330,7 +330,7 @@ fn is_constrained(service: &Service) -> bool {
     placement.is_some_and(|placement| !placement.constraints.is_empty())
 }
 
-/// Whether what decides over the tasks of a node has changed.
+/// Whether a node changed in a way that affects its tasks.
 fn node_differs(old: Option<&Node>, new: Option<&Node>) -> bool {
     let (Some(old), Some(new)) = (old, new) else {
         return true;

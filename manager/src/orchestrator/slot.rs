@@ -1,4 +1,4 @@
-//! Decides for one slot: which of its tasks stays, which go, and what comes next.
+//! Reconciles one slot: which of its tasks to keep, which to stop, and which to create.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,34 +16,34 @@ use super::restart::{self, Next};
 use super::view::{
     create, created_at, desire, ended_by_itself, is_good, is_live, is_wanted, occupies, report,
 };
-use super::{Decision, Ids, dirty, enforcer, silence};
+use super::{Decision, Ids, dirty, enforcer, node_down};
 use crate::clock::timestamp;
 use crate::leader::ActionGroup;
 use crate::scheduler::constraint::Constraint;
 
-/// New tasks that one action creates: all or none.
+/// Maximum number of tasks that one action creates atomically.
 const CREATE_TOGETHER: usize = 500;
 
-/// Where a task belongs.
+/// The identity of a slot within its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place<'a> {
+pub(crate) enum SlotKey<'a> {
     /// The replica's number, from 1.
     Number(u64),
     /// The node of a global service's task.
     Node(&'a str),
 }
 
-/// How a task comes after another one.
+/// The restart parameters of a successor task.
 #[derive(Clone, Debug, Default)]
 struct Succession {
-    /// Its count of restarts.
+    /// The successor's restart count.
     restarts: u32,
     not_before: Option<Duration>,
-    /// Why it is not even prepared before its time: the one before was refused, and would be again.
+    /// The reason not to prepare the task early: its predecessor was rejected, as it would be too.
     refused: Option<Reason>,
 }
 
-/// One look at one service.
+/// One reconciliation pass over one service.
 pub(crate) struct Pass<'a> {
     pub(crate) state: &'a State,
     pub(crate) service: &'a Arc<Service>,
@@ -51,36 +51,36 @@ pub(crate) struct Pass<'a> {
     pub(crate) constraints: Vec<Constraint>,
     pub(crate) order: UpdateOrder,
     policy: RestartPolicy,
-    /// Why its first tasks are not to be prepared yet.
+    /// The reason why the service's first tasks must wait.
     pub(crate) held: Option<Reason>,
-    /// Of a job: the run that new tasks belong to.
+    /// For a job, the run that new tasks belong to.
     pub(crate) run: u64,
-    compared: dirty::Compared,
+    compared: dirty::SpecCache,
     ids: Ids<'a>,
-    /// First tasks of slots, which differ in nothing else; see [`Pass::create_new`].
+    /// New first tasks, which differ only in ID and slot; see [`Pass::create_new`].
     new: Vec<NewTask>,
     pub(crate) decision: &'a mut Decision,
 }
 
-/// A slot after its own needs were decided.
+/// The outcome of reconciling one slot.
 #[derive(Debug)]
 pub(crate) struct Slot<'a> {
-    pub(crate) place: Place<'a>,
-    /// All its tasks, oldest first.
+    pub(crate) place: SlotKey<'a>,
+    /// All the slot's tasks, oldest first.
     pub(crate) tasks: Vec<&'a Arc<Task>>,
-    /// The live task made from (the like of) the newest spec, if it stays.
+    /// The live, up-to-date task that stays.
     pub(crate) clean: Option<&'a Arc<Task>>,
-    /// The live task that is to be replaced, if it stays for now: it has an older spec, or is moving.
+    /// The live task that stays until it is replaced: it has an older spec, or is moving.
     pub(crate) dirty: Option<&'a Arc<Task>>,
-    /// That task has the newest spec: it is only on the wrong node.
+    /// Whether `dirty` has the newest spec and is only moving.
     pub(crate) moves: bool,
-    /// A successor was made in this pass.
+    /// Whether a successor was created in this pass.
     pub(crate) renewed: bool,
-    /// A new task may come here (not to a paused node of a global service).
+    /// Whether a new task may start here (not on a paused node of a global service).
     pub(crate) may_start: bool,
-    /// Something is written about its tasks in this pass: an update takes its turn in the next.
+    /// Whether this pass writes any of the slot's tasks. If so, an update waits for the next pass.
     pub(crate) touched: bool,
-    /// Has no live task, and the restart policy wants none.
+    /// Whether the slot has no live task and the restart policy forbids another.
     pub(crate) finished: bool,
 }
 
@@ -101,30 +101,30 @@ impl<'a> Pass<'a> {
             policy: restart::policy(service),
             held: None,
             run: service.present_run().map_or(0, |run| run.number),
-            compared: dirty::Compared::default(),
+            compared: dirty::SpecCache::default(),
             ids,
             new: Vec::new(),
             decision,
         }
     }
 
-    /// The task must be replaced: see [`dirty::is_dirty`].
+    /// Whether the task must be replaced; see [`dirty::is_dirty`].
     pub(crate) fn is_dirty(&self, task: &Task) -> bool {
         dirty::is_dirty(task, self.service, &self.compared)
     }
 
-    /// Whether the task is waited for, although its node is down.
+    /// Whether the task keeps its slot although its node is down.
     pub(crate) fn keeps(&mut self, task: &Task) -> bool {
-        let until = silence::kept_until(self.state, task, self.now);
+        let until = node_down::kept_until(self.state, task, self.now);
         until.inspect(|until| self.decision.wake(*until)).is_some()
     }
 
-    /// The task stands in the way of the next one of its slot: it may still run.
+    /// Whether the task may still be running, and so blocks its successor.
     fn occupies(&self, task: &Task) -> bool {
-        occupies(self.state, task) || silence::runs_until(self.state, task) > Some(self.now)
+        occupies(self.state, task) || node_down::runs_until(self.state, task) > Some(self.now)
     }
 
-    /// How this task makes way for the next one.
+    /// Returns the order in which `old` is replaced.
     fn order_for(&self, old: &Task) -> UpdateOrder {
         match self.is_dirty(old) {
             true => self.order,
@@ -132,7 +132,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Puts the first tasks of slots into the decision.
+    /// Adds the batched first tasks to the decision.
     pub(crate) fn create_new(&mut self) {
         let mut new = std::mem::take(&mut self.new).into_iter();
         loop {
@@ -140,7 +140,7 @@ impl<'a> Pass<'a> {
             if tasks.is_empty() {
                 return;
             }
-            let template = self.task(Place::Number(0), String::new(), 0, None, TaskState::Running);
+            let template = self.task(SlotKey::Number(0), String::new(), 0, None, TaskState::Running);
             self.decision.push(vec![StoreAction {
                 action: Some(store_action::Action::CreateTasks(CreateTasks {
                     template: Some(template),
@@ -150,15 +150,15 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The first task of an empty slot.
-    pub(crate) fn fill(&mut self, place: Place<'a>, tasks: Vec<&'a Arc<Task>>) -> Slot<'a> {
+    /// Creates the first task of an empty slot.
+    pub(crate) fn fill(&mut self, place: SlotKey<'a>, tasks: Vec<&'a Arc<Task>>) -> Slot<'a> {
         let waits = tasks.iter().any(|task| self.occupies(task));
         match place {
-            Place::Number(slot) if !waits && self.held.is_none() => {
+            SlotKey::Number(slot) if !waits && self.held.is_none() => {
                 let id = (self.ids)().into();
                 self.new.push(NewTask { id, slot });
             }
-            Place::Number(_) | Place::Node(_) => {
+            SlotKey::Number(_) | SlotKey::Node(_) => {
                 let action = self.make(place, Succession::default(), waits);
                 self.decision.push(vec![action]);
             }
@@ -176,18 +176,18 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Decides for a slot that has tasks. `may_start` is false where no new task may come
-    /// (a paused node of a global service).
+    /// Reconciles a slot that has tasks. `may_start` is false if no new task may start there, as on
+    /// a paused node of a global service.
     pub(crate) fn settle(
         &mut self,
-        place: Place<'a>,
+        place: SlotKey<'a>,
         mut tasks: Vec<&'a Arc<Task>>,
         mut may_start: bool,
     ) -> Slot<'a> {
         sort_by_age(&mut tasks);
         for until in tasks
             .iter()
-            .filter_map(|task| silence::runs_until(self.state, task))
+            .filter_map(|task| node_down::runs_until(self.state, task))
             .filter(|until| *until > self.now)
         {
             self.decision.wake(until);
@@ -204,7 +204,7 @@ impl<'a> Pass<'a> {
             }
             let is_moving = enforcer::is_moving(self.state, task, &self.constraints);
             let is_kept = self.keeps(task);
-            // Nor does an update put another beside it.
+            // Not even an update starts a task beside one that is kept on a down node.
             may_start &= !is_kept;
             let stays =
                 is_moving || is_kept || !enforcer::must_leave(self.state, task, &self.constraints);
@@ -216,7 +216,7 @@ impl<'a> Pass<'a> {
                 clean.push(task);
             }
         }
-        // Two live tasks in a slot are one too many, unless the new one must run before the old one goes.
+        // Keep only one live task, or two while a new task must start before the old one stops.
         let keep_clean = take_best(&mut clean);
         let mut keep_dirty = take_best(&mut dirty);
         stopped_now.append(&mut clean);
@@ -264,7 +264,7 @@ impl<'a> Pass<'a> {
         slot
     }
 
-    /// Replaces what the slot has by a task of the newest spec.
+    /// Replaces the slot's task with one of the newest spec.
     pub(crate) fn renew(&mut self, slot: &Slot<'a>) {
         let mut group: ActionGroup = Vec::new();
         let mut waits = slot
@@ -274,17 +274,18 @@ impl<'a> Pass<'a> {
         if let Some(old) = slot.dirty
             && self.order_for(old) == UpdateOrder::StopFirst
         {
-            // What runs is stopped when the next one is ready: an image may take minutes, or not be there at all.
+            // Stop a running task only once its successor is ready: the image pull may take
+            // minutes, or fail.
             let in_the_way = if slot.moves {
                 self.has_slot_addresses()
             } else {
-                self.takes_the_old_place()
+                self.conflicts_with_old_task()
             };
             let runs_on = old.state() == TaskState::Running && !in_the_way;
             if !runs_on {
                 group.push(desire(old, TaskState::Shutdown));
             }
-            // Without a node it has nothing to stop.
+            // An unassigned task has no container to wait for.
             waits |= runs_on || (old.state() >= TaskState::Assigned && self.occupies(old));
         }
         let succession = self
@@ -294,17 +295,17 @@ impl<'a> Pass<'a> {
         self.decision.push(group);
     }
 
-    /// Whether the task of the old spec is no longer needed beside the new one, or stands in its way.
+    /// Whether the old task is no longer needed beside the new one, or blocks it.
     fn old_may_go(&self, old: &Task, new: &Task) -> bool {
         let status = new.status.as_ref();
         let waits = status.and_then(|status| status.reason.as_ref());
         let held = [RESTART_DELAYED, WAITS_FOR_SERVICE];
-        // One that moves would make room only where nobody is to go.
+        // Stopping a moving task would free room only on the node that it is leaving.
         let has_no_place = !enforcer::is_moving(self.state, old, &self.constraints)
             && new.node_id.is_empty()
             && waits.is_some_and(|reason| !held.contains(&reason.code.as_str()));
         match self.order_for(old) {
-            UpdateOrder::StartFirst => is_good(new) || (has_no_place && self.takes_the_old_place()),
+            UpdateOrder::StartFirst => is_good(new) || (has_no_place && self.conflicts_with_old_task()),
             UpdateOrder::StopFirst => {
                 new.desired_state() >= TaskState::Running
                     || new.state() >= TaskState::Ready
@@ -313,8 +314,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Two tasks of a slot may not fit side by side, because of their address, a port of the node or the number of tasks that it may have.
-    fn takes_the_old_place(&self) -> bool {
+    /// Whether two tasks of a slot may conflict over a slot address, a host port or the per-node
+    /// replica limit.
+    fn conflicts_with_old_task(&self) -> bool {
         let spec = self.service.spec.as_ref();
         let task = spec.and_then(|spec| spec.task.as_ref());
         let placement = task.and_then(|task| task.placement.as_ref());
@@ -336,9 +338,10 @@ impl<'a> Pass<'a> {
         networks.any(|network| network.slot_addresses().next().is_some())
     }
 
-    /// The last task of the newest spec that failed beside the old one (start-first); it is tried again after the delay.
+    /// Returns the last task of the newest spec that failed beside the old task (start-first). It
+    /// is retried after the restart delay.
     fn failed_beside(&self, slot: &Slot<'a>) -> Option<&'a Arc<Task>> {
-        // Those before a moving task have the same spec, and are its own past.
+        // The predecessors of a moving task have the same spec, but are not failed replacements.
         let is_later =
             |task: &&Arc<Task>| !slot.moves || slot.dirty.is_none_or(|old| old.id != task.id);
         let mut newest_first = slot.tasks.iter().rev().copied().take_while(is_later);
@@ -346,7 +349,8 @@ impl<'a> Pass<'a> {
             .find(|task| ended_by_itself(task) && task.spec_version == self.service.spec_version)
     }
 
-    /// The newest spec has failed beside the old task as often as the restart policy lets it: the old one stays.
+    /// Whether replacements have failed as often as the restart policy allows, so the old task
+    /// stays.
     pub(crate) fn has_given_up(&self, slot: &Slot<'a>) -> bool {
         slot.dirty.is_some()
             && self
@@ -354,14 +358,14 @@ impl<'a> Pass<'a> {
                 .is_some_and(|failed| self.succession(failed, slot, true).is_none())
     }
 
-    /// Holds no more a task that was prepared meanwhile, once its time has come and the one before has ended.
+    /// Advances a held task once its delay has passed and its predecessor has ended.
     fn release(&mut self, task: &Arc<Task>, slot: &Slot<'_>) -> Option<StoreAction> {
         if let Some(held) = &self.held {
-            // What it waits for is an event, and may be something else by now.
+            // A change of the dependency triggers a new pass. Update the reason if it has changed.
             let status = task.status.as_ref();
-            let told = status.and_then(|status| status.reason.as_ref());
-            let is_news = told.is_some_and(|told| told.message != held.message);
-            return (is_news && task.state() <= TaskState::Pending).then(|| {
+            let stored = status.and_then(|status| status.reason.as_ref());
+            let has_changed = stored.is_some_and(|stored| stored.message != held.message);
+            return (has_changed && task.state() <= TaskState::Pending).then(|| {
                 let status = TaskStatus {
                     timestamp: Some(timestamp(self.now)),
                     err: held.message.clone(),
@@ -376,15 +380,15 @@ impl<'a> Pass<'a> {
             .iter()
             .any(|other| other.id != task.id && !is_wanted(other) && self.occupies(other));
         if blocked {
-            return None; // Its end is an event.
+            return None; // The predecessor's end triggers a new pass.
         }
-        // What a clock has written that was ahead says nothing.
+        // This ignores a start time from a clock that was ahead.
         match restart::was_held_until(task, self.now) {
             Some(at) if at > self.now => {
                 self.decision.wake(at);
                 None
             }
-            // The old one runs until this one is ready.
+            // The old task runs until this one is ready.
             _ if slot
                 .dirty
                 .is_some_and(|old| self.order_for(old) == UpdateOrder::StopFirst) =>
@@ -396,21 +400,21 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// What follows in a slot without a live task; `None` when the policy wants nothing.
+    /// Creates the successor in a slot without a live task; `None` if the policy forbids one.
     fn successor(&mut self, slot: &Slot<'a>) -> Option<StoreAction> {
-        // The task that has just ended, not whatever has the latest time: leaders' clocks differ.
+        // Prefer the task that just ended to the latest timestamp, because leaders' clocks differ.
         let just_ended = slot.tasks.iter().rfind(|task| is_wanted(task));
         let last = *just_ended.or(slot.tasks.last())?;
         let same_spec = !self.is_dirty(last);
         if !same_spec && !is_wanted(last) && ended_by_itself(last) {
-            return None; // The slot was at rest; a new spec reaches it as an update.
+            return None; // The slot had finished; a new spec reaches it as an update.
         }
         let succession = self.succession(last, slot, same_spec)?;
         let waits = slot.tasks.iter().any(|task| self.occupies(task));
         Some(self.make(slot.place, succession, waits))
     }
 
-    /// How the next task comes after `last`; `None` when the policy wants none.
+    /// Applies the restart policy to `last`; `None` if it forbids a successor.
     fn succession(&self, last: &Task, slot: &Slot<'a>, same_spec: bool) -> Option<Succession> {
         match restart::next(&self.policy, last, &slot.tasks, same_spec) {
             Next::Never => None,
@@ -419,28 +423,29 @@ impl<'a> Pass<'a> {
                 ..Succession::default()
             }),
             Next::After { delay, restarts } => {
-                let refused = restart::was_refused(last);
-                // One that was refused while it was held back does not bring the next one forward.
+                let refused = restart::was_rejected(last);
+                // A task that was rejected during its delay does not let its successor start
+                // sooner.
                 let held_until = restart::was_held_until(last, self.now).filter(|_| refused);
                 let at = (self.now + delay).max(held_until.unwrap_or_default());
                 Some(Succession {
                     restarts,
                     not_before: Some(at),
-                    refused: refused.then(|| tried_again(last, at, self.now)),
+                    refused: refused.then(|| retry_reason(last, at, self.now)),
                 })
             }
         }
     }
 
-    fn make(&mut self, place: Place<'_>, succession: Succession, waits: bool) -> StoreAction {
+    fn make(&mut self, place: SlotKey<'_>, succession: Succession, waits: bool) -> StoreAction {
         let Succession {
             restarts,
             not_before,
             refused,
         } = succession;
-        // A service that waits for another one has run no task yet.
+        // A service that waits for a dependency has not run any task yet.
         let refused = refused.or_else(|| self.held.clone());
-        // A task that is prepared has its address already.
+        // A prepared task already holds its address, so do not prepare it while the old one runs.
         let refused = refused.or_else(|| {
             (waits && self.has_slot_addresses()).then(|| Reason {
                 code: RESTART_DELAYED.to_owned(),
@@ -473,15 +478,15 @@ impl<'a> Pass<'a> {
 
     fn task(
         &self,
-        place: Place<'_>,
+        place: SlotKey<'_>,
         id: String,
         restarts: u32,
         not_before: Option<Duration>,
         desired: TaskState,
     ) -> Task {
         let (slot, node_id) = match place {
-            Place::Number(number) => (number, String::new()),
-            Place::Node(id) => (0, id.to_owned()),
+            SlotKey::Number(number) => (number, String::new()),
+            SlotKey::Node(id) => (0, id.to_owned()),
         };
         let spec = self.service.spec.as_ref();
         Task {
@@ -506,8 +511,8 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// Why the task after one that was refused waits.
-fn tried_again(last: &Task, at: Duration, now: Duration) -> Reason {
+/// Builds the reason why the successor of a rejected task waits.
+fn retry_reason(last: &Task, at: Duration, now: Duration) -> Reason {
     let refusal = last.status.as_ref().map_or("", |status| &status.err);
     Reason {
         code: RESTART_DELAYED.to_owned(),
@@ -526,7 +531,7 @@ fn sort_by_age(tasks: &mut [&Arc<Task>]) {
     });
 }
 
-/// Takes the one to keep: a good one, else the furthest, else the oldest.
+/// Removes and returns the task to keep: a healthy one, else the most advanced, else the oldest.
 fn take_best<'a>(tasks: &mut Vec<&'a Arc<Task>>) -> Option<&'a Arc<Task>> {
     let best = (0..tasks.len()).max_by_key(|&at| {
         let task = tasks[at];

@@ -1,7 +1,8 @@
-//! Replaces tasks of another spec, some slots at a time, and says how it goes: an update, or a rollback.
+//! Rolling updates and rollbacks: replaces outdated tasks a few slots at a time and reports
+//! progress.
 //!
-//! Level-triggered: what is dirty, what is on its way and what has failed is
-//! read from the tasks, so another leader goes on where this one stopped.
+//! Level-triggered: which tasks are dirty, starting or failed is read from the tasks, so a new
+//! leader continues where the old one stopped.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,54 +19,54 @@ use super::dirty::config;
 use super::restart;
 use super::slot::{Pass, Slot};
 use super::view::{created_at, ended_by_itself, is_good, ran_for, update};
-use crate::clock::{CLOCKS_DIFFER, since_epoch, span, timestamp};
+use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span, timestamp};
 
-/// How an update is spoken of, and a rollback.
-struct Words {
+/// The name and status values of an update or of a rollback.
+struct Operation {
     what: &'static str,
     begun: UpdateState,
     paused: UpdateState,
     completed: UpdateState,
 }
 
-const UPDATE: Words = Words {
+const UPDATE: Operation = Operation {
     what: "update",
     begun: UpdateState::Updating,
     paused: UpdateState::Paused,
     completed: UpdateState::Completed,
 };
 
-const ROLLBACK: Words = Words {
+const ROLLBACK: Operation = Operation {
     what: "rollback",
     begun: UpdateState::RollbackStarted,
     paused: UpdateState::RollbackPaused,
     completed: UpdateState::RollbackCompleted,
 };
 
-/// Goes on with the update of a service whose slots are settled.
+/// Advances the update of a service whose slots have been reconciled.
 pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
     let service = pass.service;
     let config = config(service);
-    let words = if service.rolled_back {
+    let operation = if service.rolled_back {
         ROLLBACK
     } else {
         UPDATE
     };
-    // Slots that still need a new task; those where the new one runs beside the old one are on their way.
+    // The slots that still need a new task, excluding those where one already runs beside the old.
     let needs: Vec<&Slot<'_>> = slots
         .iter()
         .filter(|slot| slot.may_start && !slot.renewed && !slot.moves && slot.clean.is_none())
         .filter(|slot| slot.dirty.is_some() || is_finished_dirty(pass, slot))
         .filter(|slot| !pass.has_given_up(slot))
         .collect();
-    let done = needs.is_empty() && !slots.iter().any(|slot| both(slot) && !slot.moves);
+    let done = needs.is_empty() && !slots.iter().any(|slot| has_old_and_new(slot) && !slot.moves);
     let status = service
         .update_status
         .as_ref()
         .filter(|status| status.spec_version == service.spec_version);
     match status.map(UpdateStatus::state) {
-        Some(state) if state == words.paused => {}
-        Some(state) if state == words.begun => {
+        Some(state) if state == operation.paused => {}
+        Some(state) if state == operation.begun => {
             let status = status.cloned().unwrap_or_default();
             let started = status
                 .started_at
@@ -81,36 +82,36 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                     && !service.rolled_back
                     && let Some(earlier) = service.history.last()
                 {
-                    let Err(reason) = go_back(pass, earlier, format!("update rolled back {why}"))
+                    let Err(reason) = roll_back(pass, earlier, format!("update rolled back {why}"))
                     else {
                         return;
                     };
                     let message =
                         format!("update paused {why}, and cannot be rolled back: {reason}");
-                    return say(pass, &status, words.paused, message);
+                    return set_status(pass, &status, operation.paused, message);
                 }
-                let message = format!("{} paused {why}", words.what);
-                return say(pass, &status, words.paused, message);
+                let message = format!("{} paused {why}", operation.what);
+                return set_status(pass, &status, operation.paused, message);
             }
-            // A slot that has failed, and may, does not hold up the others.
+            // A tolerated failure does not block the other slots.
             let failed: HashSet<&str> = failed.iter().map(|task| task.id.as_str()).collect();
             let has_failed = |slot: &Slot<'_>| {
                 let mut tasks = slot.tasks.iter();
                 tasks.any(|task| failed.contains(task.id.as_str()))
             };
-            let on_their_way = slots
+            let in_progress = slots
                 .iter()
-                .filter(|slot| is_on_its_way(slot) && !has_failed(slot))
+                .filter(|slot| is_in_progress(slot) && !has_failed(slot))
                 .count();
             let newest = newest_start(slots, started, pass.now);
             if done {
                 let watched = newest.map_or(Duration::ZERO, |at| at + monitor);
-                if on_their_way > 0 {
+                if in_progress > 0 {
                 } else if watched > pass.now {
                     pass.decision.wake(watched);
                 } else {
-                    let message = format!("{} completed", words.what);
-                    say(pass, &status, words.completed, message);
+                    let message = format!("{} completed", operation.what);
+                    set_status(pass, &status, operation.completed, message);
                 }
                 return;
             }
@@ -121,49 +122,49 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
                 pass.decision.wake(pause);
                 return;
             }
-            // What does not run is replaced first: it costs nothing.
+            // Replace unhealthy tasks first, because that costs no capacity.
             let mut waiting: Vec<&Slot<'_>> =
                 needs.into_iter().filter(|slot| !slot.touched).collect();
             waiting.sort_by_key(|slot| slot.dirty.is_some_and(|task| is_good(task)));
             let at_once = match usize::try_from(config.parallelism).unwrap_or(usize::MAX) {
                 0 => usize::MAX,
-                limit => limit.saturating_sub(on_their_way),
+                limit => limit.saturating_sub(in_progress),
             };
             for slot in waiting.into_iter().take(at_once) {
                 pass.renew(slot);
             }
         }
-        _ if done && !is_going_back(service) => {}
+        _ if done && !is_rolling_back(service) => {}
         _ => {
             let fresh = UpdateStatus {
                 started_at: Some(timestamp(pass.now)),
                 spec_version: service.spec_version,
                 ..UpdateStatus::default()
             };
-            // Why it was begun is said already.
+            // An automatic rollback already has a message with its cause.
             let known = service.update_status.as_ref();
-            let known = known.filter(|_| is_going_back(service));
+            let known = known.filter(|_| is_rolling_back(service));
             let message = match (known, service.rolled_back) {
                 (Some(known), _) => known.message.clone(),
                 (None, true) => "manually requested rollback".to_owned(),
                 (None, false) => "update in progress".to_owned(),
             };
-            say(pass, &fresh, words.begun, message);
+            set_status(pass, &fresh, operation.begun, message);
         }
     }
 }
 
-/// An update has failed, and the spec before it has just been put back.
-fn is_going_back(service: &Service) -> bool {
+/// Whether an update has failed and the previous spec has just been restored.
+fn is_rolling_back(service: &Service) -> bool {
     let status = service.update_status.as_ref();
     service.rolled_back && status.map(UpdateStatus::state) == Some(UpdateState::RollbackStarted)
 }
 
-/// Puts the spec before the update back. The number of replicas stays as it is.
+/// Restores the spec from before the update, keeping the number of replicas.
 ///
 /// # Errors
-/// It cannot be had any more: why.
-fn go_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> Result<(), String> {
+/// Fails with the reason if that spec is no longer allowed or possible.
+fn roll_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> Result<(), String> {
     let service = pass.service;
     let spec = earlier.spec.clone().map(|spec| ServiceSpec {
         mode: service.spec.as_ref().and_then(|spec| spec.mode),
@@ -187,7 +188,7 @@ fn go_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> R
         ..Service::clone(service)
     };
     let actions = vec![update(object::Object::Service(service))];
-    // On a copy: somebody else may have its port by now, or a network may be gone.
+    // Try it on a copy: another service may have taken its port, or a network may be gone.
     let trial = Transaction {
         actions: actions.clone(),
         ..Transaction::default()
@@ -198,8 +199,8 @@ fn go_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> R
     Ok(())
 }
 
-fn say(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
-    // Apply keeps the specs before, which may be larger than a transaction.
+fn set_status(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: String) {
+    // Apply maintains the history, which may be larger than a transaction.
     let mut service = Service {
         previous_spec: None,
         history: Vec::new(),
@@ -219,31 +220,31 @@ fn say(pass: &mut Pass<'_>, before: &UpdateStatus, state: UpdateState, message: 
         .push(vec![update(object::Object::Service(service))]);
 }
 
-/// Nothing runs there, by the policy's will, but with an older spec.
+/// Whether the slot has finished under its restart policy, with an outdated spec.
 fn is_finished_dirty(pass: &Pass<'_>, slot: &Slot<'_>) -> bool {
     slot.finished && slot.tasks.last().is_some_and(|task| pass.is_dirty(task))
 }
 
-/// Has a new task that is not good yet.
-pub(super) fn is_on_its_way(slot: &Slot<'_>) -> bool {
-    slot.renewed || slot.clean.is_some_and(|task| !is_good(task)) || both(slot)
+/// Whether the slot's replacement has started but is not yet healthy.
+pub(super) fn is_in_progress(slot: &Slot<'_>) -> bool {
+    slot.renewed || slot.clean.is_some_and(|task| !is_good(task)) || has_old_and_new(slot)
 }
 
-pub(super) fn both(slot: &Slot<'_>) -> bool {
+pub(super) fn has_old_and_new(slot: &Slot<'_>) -> bool {
     slot.clean.is_some() && slot.dirty.is_some()
 }
 
-/// When the last of the update's tasks began to run, as far as clocks can be believed.
+/// Returns when the update's latest task began to run, ignoring implausible timestamps.
 fn newest_start(slots: &[Slot<'_>], started: Duration, now: Duration) -> Option<Duration> {
     slots
         .iter()
         .filter_map(|slot| slot.clean?.running_since.as_ref())
         .map(since_epoch)
-        .filter(|&at| at >= started && at <= now + CLOCKS_DIFFER)
+        .filter(|&at| at >= started && at <= now + CLOCK_SKEW_MAX)
         .max()
 }
 
-/// The first failed task of each slot in which a task of this update ended too early.
+/// Returns the first failed task of each slot in which a task of this update ended too early.
 fn failures<'a>(
     slots: &[Slot<'a>],
     service: &Service,
@@ -252,11 +253,11 @@ fn failures<'a>(
 ) -> Vec<&'a Arc<Task>> {
     let condition = restart::policy(service).condition();
     let failed = |task: &&&'a Arc<Task>| {
-        // Work that may end does not fail by ending well.
-        let ended_well = task.state() == TaskState::Complete && condition != RestartCondition::Any;
+        // A successful exit is no failure, unless the restart condition is `any`.
+        let succeeded = task.state() == TaskState::Complete && condition != RestartCondition::Any;
         task.spec_version == service.spec_version
             && ended_by_itself(task)
-            && !ended_well
+            && !succeeded
             && created_at(task) >= started
             && ran_for(task).is_none_or(|ran| ran < monitor)
     };

@@ -1,4 +1,4 @@
-//! Small questions about tasks and nodes, and short ways to write actions.
+//! Predicates on tasks and nodes, and constructors for store actions.
 
 use std::time::Duration;
 
@@ -12,25 +12,25 @@ use swarm_store::State;
 
 use crate::clock::since_epoch;
 
-/// Wanted and not ended.
+/// Whether the task is desired and has not ended.
 #[must_use]
 pub fn is_live(task: &Task) -> bool {
     is_wanted(task) && !is_terminal(task.state())
 }
 
-/// The cluster wants it prepared or running.
+/// Whether the task's desired state is running or earlier.
 #[must_use]
 pub fn is_wanted(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
 
-/// Nothing of it runs and nothing will: ended, or given up before it had a node.
+/// Whether the task will never run again: it ended, or was stopped before it was assigned.
 #[must_use]
 pub fn has_ended(task: &Task) -> bool {
     is_terminal(task.state()) || (!is_wanted(task) && task.state() < TaskState::Assigned)
 }
 
-/// Ended without being asked to.
+/// Whether the task completed, failed or was rejected, as opposed to being shut down.
 #[must_use]
 pub fn ended_by_itself(task: &Task) -> bool {
     matches!(
@@ -39,7 +39,7 @@ pub fn ended_by_itself(task: &Task) -> bool {
     )
 }
 
-/// Runs, and its health check (if any) has passed.
+/// Whether the task is running and has passed its health check, if it has one.
 #[must_use]
 pub fn is_good(task: &Task) -> bool {
     is_live(task)
@@ -47,39 +47,39 @@ pub fn is_good(task: &Task) -> bool {
         && task.status.as_ref().is_some_and(|status| status.healthy)
 }
 
-/// When the task was made; zero if it does not say.
+/// Returns when the task was created; zero if unknown.
 #[must_use]
 pub fn created_at(task: &Task) -> Duration {
     let at = task.meta.as_ref().and_then(|meta| meta.created_at.as_ref());
     at.map_or(Duration::ZERO, since_epoch)
 }
 
-/// When the task was last written; zero if it does not say.
+/// Returns when the task was last written; zero if unknown.
 #[must_use]
 pub fn updated_at(task: &Task) -> Duration {
     let at = task.meta.as_ref().and_then(|meta| meta.updated_at.as_ref());
     at.map_or(Duration::ZERO, since_epoch)
 }
 
-/// For how long it ran before it ended; `None` if it never did.
+/// Returns how long an ended task ran; `None` if it never did.
 pub(crate) fn ran_for(task: &Task) -> Option<Duration> {
     let since = task.running_since.as_ref().map(since_epoch)?;
     Some(updated_at(task).saturating_sub(since))
 }
 
-/// The node is silent or has left: what ran there counts as lost.
+/// Whether the node is down or disconnected, so that its tasks count as lost.
 #[must_use]
 pub fn is_lost(node: &Node) -> bool {
     let state = node.status.as_ref().map(|status| status.state());
     matches!(state, Some(NodeState::Down | NodeState::Disconnected))
 }
 
-/// The task's node is gone, silent or has left.
+/// Whether the task's node is removed, down or disconnected.
 pub(crate) fn on_lost_node(state: &State, task: &Task) -> bool {
     !task.node_id.is_empty() && state.node(&task.node_id).is_none_or(|node| is_lost(node))
 }
 
-/// What people want of the node.
+/// Returns the availability set in the node's spec.
 #[must_use]
 pub fn availability(node: &Node) -> NodeAvailability {
     node.spec
@@ -87,13 +87,14 @@ pub fn availability(node: &Node) -> NodeAvailability {
         .map_or(NodeAvailability::Active, |spec| spec.availability())
 }
 
-/// Stands in the way of the next task of its slot: may still run.
+/// Whether the task may still be running, and so blocks its successor.
 pub(crate) fn occupies(state: &State, task: &Task) -> bool {
     !has_ended(task) && (!on_lost_node(state, task) || keeps_address(state, task))
 }
 
-/// It has its slot's address on a link of its node. There it may answer although the node is silent, until that is removed.
-/// On an overlay the tables say who has an address.
+/// Whether the task holds its slot's address on a macvlan network. It may answer there even while
+/// its node is down, until the node is removed. On an overlay, the tables decide who has an
+/// address.
 fn keeps_address(state: &State, task: &Task) -> bool {
     let mut networks = task.spec.iter().flat_map(|spec| &spec.networks);
     state.node(&task.node_id).is_some()
@@ -118,14 +119,14 @@ pub(crate) fn create(task: Task) -> StoreAction {
     }))
 }
 
-/// Writes the object; the version in it is the expected one.
+/// Updates the object, conditional on the version that it carries.
 pub(crate) fn update(object: object::Object) -> StoreAction {
     wrap(store_action::Action::Update(Object {
         object: Some(object),
     }))
 }
 
-/// Wants the task to be in another state. Apply keeps its spec.
+/// Sets the task's desired state. The action omits the spec, which apply preserves.
 pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
     update(object::Object::Task(Task {
         desired_state: wanted.into(),
@@ -134,7 +135,7 @@ pub(crate) fn desire(task: &Task, wanted: TaskState) -> StoreAction {
     }))
 }
 
-/// Ends a task of a service that is gone: nobody can ask for it, and it waits for nobody.
+/// Ends a task of a removed service. It gets no more traffic, so it is withdrawn at once.
 pub(crate) fn give_up(task: &Task) -> StoreAction {
     update(object::Object::Task(Task {
         desired_state: TaskState::Remove.into(),
@@ -144,7 +145,7 @@ pub(crate) fn give_up(task: &Task) -> StoreAction {
     }))
 }
 
-/// Deletes the task, if it is still as seen.
+/// Deletes the task, conditional on its version.
 pub(crate) fn remove(task: &Task) -> StoreAction {
     let version = task.meta.as_ref().and_then(|meta| meta.version);
     wrap(store_action::Action::Remove(RemoveObject {
@@ -156,7 +157,7 @@ pub(crate) fn remove(task: &Task) -> StoreAction {
     }))
 }
 
-/// Reports a task's state for a node that cannot.
+/// Reports a task's status on behalf of its node.
 pub(crate) fn report(task: &Task, status: TaskStatus) -> StoreAction {
     wrap(store_action::Action::TaskStatus(TaskStatusUpdate {
         task_id: task.id.clone(),

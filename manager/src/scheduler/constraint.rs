@@ -1,7 +1,7 @@
-//! Placement constraints: `node.labels.zone==a`, parsed once at the border.
+//! Parses and evaluates placement constraints such as `node.labels.zone==a`.
 //!
-//! Pure. A [`Constraint`] that exists is one that can be evaluated: unknown
-//! keys, operators and addresses are refused by [`Constraint::parse`].
+//! Pure. Every [`Constraint`] can be evaluated: [`Constraint::parse`] rejects unknown keys and
+//! operators, and invalid addresses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,13 +33,13 @@ enum Subject {
     EngineLabel { name: String, value: String },
 }
 
-/// Text that is no constraint, and why.
+/// An error from parsing a constraint.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// Neither `==` nor `!=`.
+    /// The text has neither `==` nor `!=`.
     #[error("constraint {0:?} has no operator: expected KEY==VALUE or KEY!=VALUE")]
     Operator(String),
-    /// Not one of the keys.
+    /// The key is unknown.
     #[error(
         "constraint {text:?} has an unknown key {key:?}: expected node.id, node.hostname, node.ip, node.role, \
          node.platform.os, node.platform.arch, node.labels.NAME or engine.labels.NAME"
@@ -47,30 +47,30 @@ pub enum ConstraintError {
     Key {
         /// The constraint.
         text: String,
-        /// Its left side.
+        /// The unknown key.
         key: String,
     },
-    /// The right side cannot be what the key asks for.
+    /// The value is invalid for the key.
     #[error("constraint {text:?} has an invalid value {value:?}: expected {expected}")]
     Value {
         /// The constraint.
         text: String,
-        /// Its right side.
+        /// The invalid value.
         value: String,
-        /// What would be valid.
+        /// A description of the valid values.
         expected: &'static str,
     },
-    /// Longer than [`CONSTRAINT_MAX`].
+    /// The text is longer than [`CONSTRAINT_MAX`].
     #[error("constraint has {0} bytes, more than {CONSTRAINT_MAX}")]
     TooLong(usize),
 }
 
 impl Constraint {
-    /// Reads one constraint. Spaces around key and value do not count; neither
-    /// does the case of the key's fixed part and of the value.
+    /// Parses a constraint. Ignores spaces around the key and value, and the case of the value and
+    /// of the key's fixed part.
     ///
     /// # Errors
-    /// See [`ConstraintError`].
+    /// Fails if the text is too long or has an invalid operator, key or value.
     pub fn parse(text: &str) -> Result<Self, ConstraintError> {
         if text.len() > CONSTRAINT_MAX {
             return Err(ConstraintError::TooLong(text.len()));
@@ -95,7 +95,7 @@ impl Constraint {
             text: text.to_owned(),
             key: key.to_owned(),
         };
-        // Written without its spaces it would be read with another operator.
+        // Such a key would parse with another operator once printed without spaces.
         if key.contains(['!', '=']) {
             return Err(bad_key());
         }
@@ -131,15 +131,15 @@ impl Constraint {
         })
     }
 
-    /// Reads all of a placement's constraints.
+    /// Parses all constraints of a placement.
     ///
     /// # Errors
-    /// The first that is none.
+    /// Fails on the first invalid constraint.
     pub fn parse_all(texts: &[String]) -> Result<Vec<Self>, ConstraintError> {
         texts.iter().map(|text| Self::parse(text)).collect()
     }
 
-    /// Whether the node meets it. What a node does not say (a label it lacks) equals nothing.
+    /// Whether the node meets the constraint. A missing attribute or label equals no value.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         let description = node.description.as_ref();
@@ -175,7 +175,7 @@ impl Constraint {
         equals == self.equal
     }
 
-    /// As written, without the spaces.
+    /// Returns the constraint as written, without spaces.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
@@ -188,7 +188,7 @@ impl fmt::Display for Constraint {
     }
 }
 
-/// The name by which OCI images call an architecture: x86_64 is amd64, aarch64 is arm64.
+/// Returns the OCI name of an architecture: amd64 for x86_64, arm64 for aarch64.
 #[must_use]
 pub fn canonical_arch(arch: &str) -> &str {
     if arch.eq_ignore_ascii_case("x86_64") {
@@ -200,7 +200,7 @@ pub fn canonical_arch(arch: &str) -> &str {
     }
 }
 
-/// The label's name when `key` starts with `prefix`, whose case does not count.
+/// Returns the label name if `key` starts with `prefix`, ignoring the prefix's case.
 pub(crate) fn label(key: &str, prefix: &str) -> Option<String> {
     let (head, name) = key.split_at_checked(prefix.len())?;
     let valid = head.eq_ignore_ascii_case(prefix)
@@ -209,7 +209,7 @@ pub(crate) fn label(key: &str, prefix: &str) -> Option<String> {
     valid.then(|| name.to_owned())
 }
 
-/// Whether a constraint takes two values for equal.
+/// Compares two values as constraints do, ignoring case.
 pub(crate) fn same(left: &str, right: &str) -> bool {
     left.eq_ignore_ascii_case(right)
         || (!(left.is_ascii() && right.is_ascii()) && left.to_lowercase() == right.to_lowercase())
@@ -219,7 +219,7 @@ fn holds(labels: &BTreeMap<String, String>, name: &str, value: &str) -> bool {
     labels.get(name).is_some_and(|have| same(have, value))
 }
 
-/// The address in "10.0.0.1", "10.0.0.1:2377" or "[::1]:2377".
+/// Parses the address in "10.0.0.1", "10.0.0.1:2377" or "[::1]:2377".
 fn address(text: &str) -> Option<IpAddr> {
     text.parse()
         .ok()
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_a_sentence() {
+    fn invalid_constraints_are_rejected_with_the_reason() {
         for (text, part) in [
             ("node.labels.zone=a", "no operator"),
             ("zone==a", "unknown key"),
@@ -308,7 +308,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parsing_never_panics_and_what_it_prints_parses_again(text in ".{0,60}") {
+        fn parsing_never_panics_and_round_trips(text in ".{0,60}") {
             if let Ok(constraint) = Constraint::parse(&text) {
                 let again = Constraint::parse(constraint.as_str()).unwrap();
                 prop_assert_eq!(again.matches(&node()), constraint.matches(&node()));

@@ -1,4 +1,4 @@
-//! Says why no node takes a task: each obstacle with the count of its nodes.
+//! Builds the messages that explain why no node can run a task.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,11 @@ use swarm_store::State;
 
 use super::filter::{Needs, NodeInfo, Obstacle, capacity};
 
-/// How many nodes fail by each obstacle.
+/// The number of nodes that each obstacle excludes.
 pub(crate) type Tally = BTreeMap<Obstacle, usize>;
 
-/// `no suitable node (insufficient memory on 2 nodes; …)`
-pub(crate) fn sentence(needs: &Needs, tally: &Tally) -> String {
+/// Formats the task's error: `no suitable node (insufficient memory on 2 nodes; …)`.
+pub(crate) fn message(needs: &Needs, tally: &Tally) -> String {
     if let Some(invalid) = &needs.invalid {
         return format!("no suitable node ({invalid})");
     }
@@ -25,15 +25,15 @@ pub(crate) fn sentence(needs: &Needs, tally: &Tally) -> String {
     format!("no suitable node ({})", parts.join("; "))
 }
 
-/// The same for a task whose volumes are on a node.
-pub(crate) fn at_home(state: &State, node: &str, sentence: &str) -> String {
+/// Extends the error of a task that is bound to the node with its volumes.
+pub(crate) fn with_volume_node(state: &State, node: &str, message: &str) -> String {
     let node = state.node(node);
     let name = node.and_then(|node| node.description.as_ref());
     let name = name.map_or("another node", |description| description.hostname.as_str());
-    format!("its volumes are on {name}: {sentence}; `swarm node rm --force {name}` gives them up")
+    format!("its volumes are on {name}: {message}; `swarm node rm --force {name}` gives them up")
 }
 
-/// What one node lacks, as after "h1: ": "1GiB of 4GiB of memory is free, and each task reserves 2GiB".
+/// Describes one node's obstacle: "1GiB of 4GiB of memory is free, and each task reserves 2GiB".
 pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> String {
     let node = info.node.as_deref();
     let (cpus, memory) = capacity(node);
@@ -55,22 +55,22 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             size::show(needs.memory)
         ),
         Obstacle::Generic(at) => {
-            let (kind, wanted) = needs.generic.iter().nth(at).unwrap_or((&NOTHING, &0));
+            let (kind, wanted) = needs.generic.iter().nth(at).unwrap_or((&UNKNOWN_KIND, &0));
             let free = node.map_or(0, |node| info.generic.free(node, kind));
             format!("{free} {kind} free, and each task needs {wanted}")
         }
         Obstacle::Constraint(at) => {
             let constraint = needs.constraints.get(at).map_or("", |c| c.as_str());
-            format!("{constraint} is not so")
+            format!("constraint {constraint} is not met")
         }
         Obstacle::Platform => {
             let own = node.and_then(|node| node.description.as_ref()?.platform.as_ref());
             let own = own.map_or_else(String::new, |own| {
                 format!("{}/{}", own.os, own.architecture)
             });
-            format!("{own}, and the image is made for others")
+            format!("{own} is not among the image's platforms")
         }
-        Obstacle::Full => "it holds as many tasks as it can".to_owned(),
+        Obstacle::Full => "it has reached its task limit".to_owned(),
         Obstacle::Port(port) => {
             let taken = node.and_then(|node| node.description.as_ref());
             let mut taken = taken.iter().flat_map(|known| &known.taken_ports);
@@ -79,16 +79,16 @@ pub(crate) fn of_node(needs: &Needs, obstacle: Obstacle, info: &NodeInfo) -> Str
             format!("port {port} is taken: {holder} has it")
         }
         Obstacle::MaxReplicas => format!(
-            "it has {} tasks of the service, and may have no more",
+            "it has {} tasks of the service, the maximum per node",
             needs.max_replicas
         ),
     }
 }
 
-/// The name of what nobody asks for.
-static NOTHING: String = String::new();
+/// The fallback name of a generic resource.
+static UNKNOWN_KIND: String = String::new();
 
-/// "1.5"
+/// Formats nano-CPUs as a number of CPUs: "1.5".
 fn in_cpus(nano: i64) -> String {
     #[allow(clippy::cast_precision_loss)] // two digits are shown
     let cpus = nano as f64 / 1e9;

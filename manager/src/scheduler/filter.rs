@@ -1,4 +1,4 @@
-//! What a task asks of a node, and whether the node can give it.
+//! Filters nodes by a task's requirements.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,46 +16,46 @@ use super::spread::Spread;
 /// A host port: protocol and number.
 pub(crate) type HostPort = (i32, u32);
 
-/// Why a node cannot take a task: the first obstacle found.
+/// The first reason found why a node cannot run a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Obstacle {
-    /// Silent, gone, or never heard of.
+    /// The node is not ready, or was removed.
     Down,
     Paused,
     Drained,
-    /// Its swarmd does not know something that the tasks ask for.
+    /// The node's swarmd lacks a feature that the task needs.
     Old,
     Cpu,
     Memory,
-    /// Place in [`Needs::generic`].
+    /// The node lacks the resource at this index of [`Needs::generic`].
     Generic(usize),
-    /// Place in [`Needs::constraints`].
+    /// The node fails the constraint at this index of [`Needs::constraints`].
     Constraint(usize),
     Platform,
-    /// It holds as many tasks as it can.
+    /// The node has reached its task limit.
     Full,
     Port(u32),
     MaxReplicas,
 }
 
-/// What the tasks of one group ask for.
+/// The requirements of the tasks of one group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Needs {
-    /// Feature level of the node's swarmd.
+    /// The minimum feature level of the node's swarmd.
     pub(crate) level: u32,
     pub(crate) cpus: i64,
     pub(crate) memory: i64,
-    /// How many of what nodes have for one task at a time.
+    /// The required number of each generic resource.
     pub(crate) generic: BTreeMap<String, u64>,
     pub(crate) constraints: Vec<Constraint>,
-    /// A constraint that does not parse: no node meets it.
+    /// The error of a constraint that does not parse. No node meets such a constraint.
     pub(crate) invalid: Option<String>,
     pub(crate) preferences: Vec<Spread>,
     pub(crate) platforms: Vec<Platform>,
     pub(crate) ports: Vec<HostPort>,
     /// 0 = no limit.
     pub(crate) max_replicas: u64,
-    /// What a task writes stays on its node.
+    /// Whether the task has volumes, which tie its slot to a node.
     pub(crate) has_volumes: bool,
 }
 
@@ -87,7 +87,7 @@ impl Needs {
         }
         for preference in &placement.preferences {
             if let Some(placement_preference::Preference::Spread(over)) = &preference.preference {
-                // A preference that means nothing prefers nothing.
+                // Ignore an invalid preference.
                 needs
                     .preferences
                     .extend(Spread::parse(&over.spread_descriptor));
@@ -96,13 +96,13 @@ impl Needs {
         needs
     }
 
-    /// How many tasks fit on the node, of whose tasks `of_service` are the service's.
+    /// Returns how many more tasks fit on the node, which already has `of_service` of the service.
     pub(crate) fn room(&self, info: &NodeInfo, of_service: u32) -> Result<u32, Obstacle> {
         let node = info.node.as_deref().ok_or(Obstacle::Down)?;
         if let Some(obstacle) = info.closed {
             return Err(obstacle);
         }
-        // One that has not said its level yet has the first.
+        // A node that has not reported its level counts as level 1.
         let level = node.description.as_ref().map_or(0, |d| d.feature_level);
         if level.max(1) < self.level {
             return Err(Obstacle::Old);
@@ -161,7 +161,7 @@ impl Needs {
     }
 }
 
-/// Why the node takes no new tasks at all, if it does not.
+/// Returns the reason why the node accepts no new tasks at all, if there is one.
 pub(crate) fn closed(node: &Node) -> Option<Obstacle> {
     let ready = node.status.as_ref().map(|status| status.state()) == Some(NodeState::Ready);
     match node.spec.as_ref().map(|spec| spec.availability()) {
@@ -172,14 +172,14 @@ pub(crate) fn closed(node: &Node) -> Option<Obstacle> {
     }
 }
 
-/// Reserved (billionths of a core, bytes), never negative.
+/// Returns the task's reservations as (nano-CPUs, bytes), never negative.
 pub(crate) fn reserved(task: &Task) -> (i64, i64) {
     let resources = task.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let reserved = resources.and_then(|resources| resources.reservations);
     reserved.map_or((0, 0), |r| (r.nano_cpus.max(0), r.memory_bytes.max(0)))
 }
 
-/// Ports that the task needs on its node, other than those the node chooses.
+/// Returns the fixed host ports that the task needs on its node.
 pub(crate) fn host_ports(task: &Task) -> impl Iterator<Item = HostPort> {
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports
@@ -187,8 +187,8 @@ pub(crate) fn host_ports(task: &Task) -> impl Iterator<Item = HostPort> {
         .map(|port| (port.protocol, port.published_port))
 }
 
-/// Whether an image for these platforms (none given: any) runs on the node.
-/// A node that has not said what it is gets the benefit of the doubt.
+/// Whether the node matches one of the platforms. An empty list, or a node whose platform is
+/// unknown, always matches.
 #[must_use]
 pub fn platform_fits(node: &Node, platforms: &[Platform]) -> bool {
     let own = node.description.as_ref().and_then(|d| d.platform.as_ref());
@@ -205,28 +205,28 @@ pub fn platform_fits(node: &Node, platforms: &[Platform]) -> bool {
     })
 }
 
-/// Keys are identifiers that managers have made at random, or places in a list.
+/// A map with a fast hasher. Safe from hash flooding: the keys are random IDs or list indexes.
 pub(crate) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
 
-/// A node with what is left of it.
+/// A node and its free resources.
 #[derive(Debug, Default)]
 pub(crate) struct NodeInfo {
-    /// `None` when the node is gone (its tasks may not be, yet).
+    /// `None` if the node was removed; its tasks may still exist.
     pub(crate) node: Option<Arc<Node>>,
     pub(crate) closed: Option<Obstacle>,
     pub(crate) cpus_free: i64,
     pub(crate) memory_free: i64,
-    /// Tasks that are meant to run on it.
+    /// The number of tasks that are desired to run on the node.
     pub(crate) active: u32,
     /// Host ports in use; counted, because a task that ends and one that starts may overlap.
     pub(crate) ports: HashMap<HostPort, u32>,
     pub(crate) generic: InUse,
-    /// What its tasks and persons' containers use, or are expected to.
+    /// The measured or expected usage of the node's tasks and standalone containers.
     pub(crate) load: Load,
 }
 
 impl NodeInfo {
-    /// How much it has to do, beside other nodes.
+    /// Returns the node's load score, for comparison with other nodes.
     pub(crate) fn weight(&self) -> u32 {
         self.load.weight(self.node.as_deref()) + self.active
     }
@@ -241,7 +241,7 @@ impl NodeInfo {
     }
 }
 
-/// All that it has: billionths of a core, bytes.
+/// Returns the node's total resources as (nano-CPUs, bytes).
 pub(crate) fn capacity(node: Option<&Node>) -> (i64, i64) {
     let description = node.and_then(|node| node.description.as_ref());
     let resources = description.and_then(|description| description.resources);

@@ -1,13 +1,13 @@
-//! What nodes have for one task at a time, as graphics cards: counted, or each with a name.
+//! Allocates generic resources such as GPUs, which are either counted or individually named.
 
 use std::collections::BTreeMap;
 
 use swarm_proto::v1::{GenericResource, Node};
 
-/// What one task has, by kind: names with commas, or how many.
+/// The resources assigned to one task, by kind: comma-separated names, or a count.
 pub(crate) type Given = BTreeMap<String, String>;
 
-/// What the tasks of a node have, by kind.
+/// The resources that a node's tasks hold, by kind.
 #[derive(Debug, Default)]
 pub(crate) struct InUse(BTreeMap<String, Vec<String>>);
 
@@ -28,7 +28,7 @@ impl InUse {
         }
     }
 
-    /// So many of a kind are free on the node.
+    /// Returns the number of free resources of a kind on the node.
     pub(crate) fn free(&self, node: &Node, kind: &str) -> u64 {
         let Some(all) = of_kind(node, kind) else {
             return 0;
@@ -39,7 +39,7 @@ impl InUse {
         }
     }
 
-    /// Takes what is wanted from what is free; `None` if that is not enough.
+    /// Chooses the wanted resources from the free ones; `None` if there are too few.
     pub(crate) fn choose(&self, node: &Node, wanted: &BTreeMap<String, u64>) -> Option<Given> {
         let mut given = Given::new();
         for (kind, &count) in wanted.iter().filter(|(_, count)| **count > 0) {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_given_once() {
+    fn each_resource_is_assigned_once() {
         let resource = |kind: &str, names: &[&str], count| GenericResource {
             kind: kind.to_owned(),
             names: names.iter().map(|&name| name.to_owned()).collect(),

@@ -1,24 +1,24 @@
-//! How much each node has to do, by what its containers were measured to use. Pure.
+//! Estimates each node's load from the measured usage of its containers. Pure.
 
 use swarm_proto::v1::{Node, ServiceUsage, Usage};
 use swarm_store::State;
 
 use super::filter::{HashMap, capacity};
 
-/// The weight of a node whose processors, or whose memory, are all in use. A task weighs 1 beside what it uses, so nodes
-/// that are idle are told apart by the number of their tasks.
+/// The weight of a node whose CPUs or memory are fully used. Each task adds 1 to its usage, so idle
+/// nodes are ranked by their number of tasks.
 const FULL: u64 = 200;
-/// Use counts in steps of 5 %: less is noise.
+/// The granularity of weights: 5 %. Smaller differences are noise.
 pub(super) const STEP: u32 = 10;
-/// At 90 % a node is the last choice, even for a service that has no task there.
+/// The weight (90 %) at which a node is the last choice, even for a service with no task there.
 const OVERLOADED: u32 = 180;
 
-/// Processors and memory in use on one node.
+/// The CPU and memory in use on one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load([u64; 2]);
 
 impl Load {
-    /// With so many more tasks that use this each; fewer, if `count` is negative.
+    /// Adds `count` tasks that use `each`; a negative count removes tasks.
     pub(super) fn with(self, each: Usage, count: i64) -> Self {
         Self([0, 1].map(|at| {
             let each = i64::try_from(each.parts()[at]).unwrap_or(i64::MAX);
@@ -26,7 +26,7 @@ impl Load {
         }))
     }
 
-    /// Of whichever the node is shorter of, in parts of [`FULL`].
+    /// Returns the utilization of the scarcer resource, on a scale up to [`FULL`].
     pub(super) fn weight(self, node: Option<&Node>) -> u32 {
         let (cpus, memory) = capacity(node);
         let shares = self
@@ -46,7 +46,8 @@ impl Load {
     }
 }
 
-/// What the tasks of each service use, over all nodes. One that is down tells what the replacements of its tasks will use.
+/// The usage of each service over all nodes. Includes down nodes, whose last report predicts the
+/// usage of their tasks' replacements.
 #[derive(Debug, Default)]
 pub(super) struct Measured(HashMap<String, ServiceUsage>);
 
@@ -66,7 +67,7 @@ impl Measured {
             .filter(|id| !id.is_empty())
     }
 
-    /// What a task of the service is expected to use on a node: as its like there, or else as those elsewhere.
+    /// Estimates a task's usage on a node: the service's mean there, or else its cluster-wide mean.
     pub(super) fn expected(&self, service: &str, node: Option<&Node>) -> Usage {
         let there = node.and_then(|node| node.usage.get(service));
         there

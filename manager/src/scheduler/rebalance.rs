@@ -1,4 +1,5 @@
-//! Finds the tasks that the scheduler would put on a clearly better node now. [`plan`] is pure; [`run`] is the leader's loop.
+//! Finds tasks that the scheduler would now place on a clearly better node. [`plan`] is pure;
+//! [`run`] is the leader loop.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,12 +19,12 @@ use tokio::time::Instant;
 
 use super::filter::Needs;
 use super::load::STEP;
-use super::mirror::Scheduler;
+use super::placement::Scheduler;
 use crate::leader::LoopContext;
 use crate::orchestrator::move_order;
 use crate::orchestrator::view::{is_good, is_live, update};
 
-/// The tasks of a service that is at rest, has no volumes, and goes on serving while one of them is replaced.
+/// Returns the service's tasks if it is stable, has no volumes, and keeps serving during a move.
 fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>> {
     let spec = service.spec.as_ref()?;
     let replicas = spec.replicated()?.replicas.unwrap_or(1);
@@ -42,7 +43,7 @@ fn movable<'a>(state: &'a State, service: &Service) -> Option<Vec<&'a Arc<Task>>
         && tasks.iter().all(|task| is_good(task) && !task.moving);
     let serves_on = move_order(service) == UpdateOrder::StartFirst
         || (1..replicas).contains(&spec.update.map_or(1, |config| config.parallelism));
-    // What a task writes to its node would stay behind.
+    // Data that a task writes to its node would be left behind.
     let mut mounts = spec
         .task
         .as_ref()?
@@ -69,7 +70,8 @@ fn hidden_data(state: &State, task: &Task) -> Option<String> {
     })
 }
 
-/// Returns the replicated services with a task that [`plan`] leaves alone for the data in its container.
+/// Returns the replicated services with a task that [`plan`] leaves alone for the data in its
+/// container.
 pub(crate) fn skipped(state: &State) -> impl Iterator<Item = SkippedService> {
     state.services().filter_map(|service| {
         service.spec.as_ref()?.replicated()?;
@@ -116,7 +118,7 @@ fn try_move(
     let (reason, margin) = if here > there + 1 {
         (format!("{here} tasks of the service against {there}"), None)
     } else if percent[0] > percent[1] {
-        // More than a measurement that wavers can make up.
+        // Require a margin, so that measurement noise causes no move.
         (
             format!("{} % in use against {} %", percent[0], percent[1]),
             Some(STEP),
@@ -156,11 +158,11 @@ fn try_move(
     })
 }
 
-/// At most `budget` moves, off the busiest nodes first. None takes a task to where it would be moved from again.
+/// Plans at most `budget` moves, off the busiest nodes first. No move would be reversed by another.
 pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
     let mut mirror = Scheduler::new(state);
     mirror.measure(state);
-    // The tasks of a service on one node are alike: if one stays, all do.
+    // The tasks of a service on one node are equivalent: if one stays, all do.
     let mut groups: BTreeMap<(u32, &str), Vec<&Arc<Task>>> = BTreeMap::new();
     for task in state
         .services()
@@ -183,7 +185,7 @@ pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
             let Some(task) = tasks.pop().filter(|_| moves.len() < budget) else {
                 return false;
             };
-            // Its replacement has the constraints of today.
+            // The replacement gets the service's current constraints.
             let spec = state
                 .service(service)
                 .and_then(|service| service.spec.as_ref()?.task.clone());
@@ -199,7 +201,7 @@ pub(crate) fn plan(state: &State, budget: usize, now: Duration) -> Vec<Move> {
     moves
 }
 
-/// Marks the tasks. The orchestrator does the rest.
+/// Returns the actions that mark the tasks as moving. The orchestrator replaces them.
 pub(crate) fn actions(state: &State, moves: &[Move]) -> Vec<StoreAction> {
     let tasks = moves.iter().filter_map(|found| state.task(&found.task_id));
     tasks
@@ -213,8 +215,8 @@ pub(crate) fn actions(state: &State, moves: &[Move]) -> Vec<StoreAction> {
         .collect()
 }
 
-/// Moves one task at a time until the term ends, as often as the cluster's budget allows. A new leader waits first, so
-/// elections add nothing to the budget.
+/// Moves one task at a time until the term ends, as often as the cluster's budget allows. A new
+/// leader waits first, so elections add nothing to the budget.
 pub(crate) async fn run(context: LoopContext) {
     const HOUR: Duration = Duration::from_secs(3600);
     let mut last = Instant::now();

@@ -1,20 +1,20 @@
-//! The leader's loop around the scheduler.
+//! The leader loop that runs the scheduler.
 
 use swarm_proto::v1::{object, store_action};
 use swarm_store::{Event, State};
 
 use super::Scheduler;
-use crate::leader::{Feed, LoopContext, Proposed, Turn, weight};
+use crate::leader::{Feed, LoopContext, Proposed, YieldBudget, weight};
 
-/// Places pending tasks until the term ends. Wakes with every change, takes in all
-/// that are there, then decides: no debounce, and one pass for a burst.
+/// Places pending tasks until the term ends. Wakes on every change and reads all pending changes
+/// before deciding, so a burst takes one pass without any debounce delay.
 pub(crate) async fn run(context: LoopContext) {
     let mut feed = Feed::new(&context);
     let mut scheduler = Scheduler::new(feed.state());
-    let mut turn = Turn::default();
+    let mut budget = YieldBudget::default();
     loop {
         let groups = scheduler.decide(feed.state(), context.now());
-        turn.spent(groups.iter().flatten().map(weight).sum()).await;
+        budget.spent(groups.iter().flatten().map(weight).sum()).await;
         if !groups.is_empty() {
             let Proposed { refused, failed } = tokio::select! {
                 () = context.cancel.cancelled() => return,
@@ -28,18 +28,18 @@ pub(crate) async fn run(context: LoopContext) {
                 scheduler = Scheduler::new(feed.state());
                 continue;
             }
-            // What was refused has changed meanwhile: the change is on its way here. So it is
-            // for an assignment that apply has left out.
+            // Rejected tasks, and assignments that apply skipped, have changed meanwhile. The feed
+            // will deliver those changes.
             for action in refused.into_iter().flatten() {
                 match action.action {
                     Some(store_action::Action::AssignTasks(decided)) => {
                         for assignment in decided.assignments {
-                            scheduler.take_back(feed.state(), &assignment.task_id);
+                            scheduler.revert(feed.state(), &assignment.task_id);
                         }
                     }
                     Some(store_action::Action::Update(object)) => {
                         if let Some(object::Object::Task(task)) = object.object {
-                            scheduler.take_back(feed.state(), &task.id);
+                            scheduler.revert(feed.state(), &task.id);
                         }
                     }
                     _ => {}
@@ -54,6 +54,6 @@ pub(crate) async fn run(context: LoopContext) {
         };
         let Some(changes) = fed else { return };
         let observe = |_: &State, events: &[Event]| scheduler.observe(events);
-        turn.each(&changes, observe).await;
+        budget.each(&changes, observe).await;
     }
 }

@@ -12,18 +12,18 @@ use swarm_proto::v1::Node;
 
 use super::constraint::label;
 
-/// What divides the nodes into groups.
+/// A spread preference: the attribute that divides the nodes into groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Spread {
-    /// The values of a label of nodes.
+    /// Group by the value of a node label.
     NodeLabel(String),
-    /// The values of a label of their engines.
+    /// Group by the value of an engine label.
     EngineLabel(String),
-    /// Each is one of its own.
+    /// Each node is its own group.
     Node,
 }
 
-/// Text that names nothing to spread over.
+/// An invalid spread descriptor.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "cannot spread over {0:?}: expected node.labels.NAME, engine.labels.NAME, node.id or node.hostname"
@@ -31,10 +31,10 @@ pub enum Spread {
 pub struct SpreadError(pub String);
 
 impl Spread {
-    /// Reads "node.labels.zone".
+    /// Parses a descriptor such as "node.labels.zone".
     ///
     /// # Errors
-    /// The text names nothing of the kind.
+    /// Fails unless the text is a node label, an engine label, `node.id` or `node.hostname`.
     pub fn parse(text: &str) -> Result<Self, SpreadError> {
         let text = text.trim();
         if ["node.id", "node.hostname"]
@@ -48,7 +48,7 @@ impl Spread {
             .ok_or_else(|| SpreadError(text.to_owned()))
     }
 
-    /// The node's group. Nodes without the label form one.
+    /// Returns the node's group. All nodes without the label form one group.
     pub(crate) fn value<'a>(&self, node: &'a Node) -> &'a str {
         let value = match self {
             Self::Node => return &node.id,
@@ -72,15 +72,15 @@ pub(crate) struct Candidate {
     pub(crate) node: u32,
     /// How many more tasks fit; at least 1.
     pub(crate) room: u32,
-    /// The service's tasks have failed there lately, or it is overloaded.
+    /// Whether the service's tasks have recently failed on the node, or the node is overloaded.
     pub(crate) failing: bool,
-    /// Tasks of the service on it.
+    /// The number of the service's tasks on the node.
     pub(crate) of_service: u32,
-    /// How much it has to do: see [`super::load`].
+    /// The node's load score; see [`super::load`].
     pub(crate) total: u32,
 }
 
-/// Order among nodes: healthy ones, then few tasks of the service, then little to do.
+/// The sort key of a node: not failing first, then fewest tasks of the service, then lowest load.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     key: u64,
@@ -88,7 +88,7 @@ pub(crate) struct Rank {
     room: u32,
 }
 
-/// One more task of the service and one more in all.
+/// The key increment for one more task: adds 1 to both the service's count and the load.
 const ONE_MORE: u64 = (1 << 32) + 1;
 
 impl Rank {
@@ -102,19 +102,19 @@ impl Rank {
     }
 }
 
-/// Where the next task goes.
+/// The decision tree that picks the node for the next task.
 pub(crate) enum SpreadTree {
     Leaf(BinaryHeap<Reverse<Rank>>),
     Fork {
         branches: Vec<SpreadTree>,
-        /// (tasks of the service, branch); exhausted branches are gone from it.
+        /// A min-heap of (tasks of the service, branch index). Exhausted branches are removed.
         order: BinaryHeap<Reverse<(u64, usize)>>,
     },
 }
 
 impl SpreadTree {
-    /// The tree over `candidates`. `others` are nodes that take no task but count:
-    /// each with the service's tasks on it.
+    /// Builds the tree over `candidates`. `others` are (node, task count) pairs of nodes that take
+    /// no new task but count towards their group's total.
     pub(crate) fn build<'a>(
         candidates: Vec<Candidate>,
         others: &[(u32, u32)],
@@ -154,7 +154,7 @@ impl SpreadTree {
         }
     }
 
-    /// The node for the next task; `None` when nothing has room.
+    /// Picks the node for the next task; `None` if no node has room.
     pub(crate) fn take(&mut self) -> Option<u32> {
         match self {
             Self::Leaf(ranks) => {

@@ -1,4 +1,4 @@
-//! What a task reads from its secrets and configs, within the byte budgets of [`swarm_proto::template`]. Pure.
+//! Expands a task's secrets and configs within the byte budgets of [`swarm_proto::template`]. Pure.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,7 +12,8 @@ use swarm_proto::v1::{ContainerSpec, FileReference, FileSpec, ObjectKind};
 pub(in crate::control) struct Contents<'a> {
     place: Placeholders<'a>,
     files: Vec<(ObjectKind, &'a FileReference, &'a FileSpec)>,
-    /// The values of `env "NAME"`, `secret "TARGET"` and `config "TARGET"`: by function, then by argument.
+    /// The values of `env "NAME"`, `secret "TARGET"` and `config "TARGET"`: by function, then by
+    /// argument.
     values: HashMap<&'static str, HashMap<Cow<'a, str>, &'a [u8]>>,
 }
 
@@ -54,18 +55,18 @@ impl<'a> Contents<'a> {
     /// Expands one template.
     ///
     /// # Errors
-    /// It is malformed, names a file that the task does not have, or is too large.
+    /// Fails if the template is malformed, references a file that the task lacks, or is too large.
     pub fn expand(&self, spec: &FileSpec) -> Result<String, String> {
         template::fill(text_of(spec)?, self.place, &|function, name| {
             self.find(function, name)
         })
     }
 
-    /// Checks the size of each file and of all together, without expanding any. Returns the bytes of templates that it
-    /// has measured; a file that is mounted several times is measured once.
+    /// Checks the size of each file and of all together, without expanding any. Returns the bytes
+    /// of templates that it has measured; a file that is mounted several times is measured once.
     ///
     /// # Errors
-    /// The file at which a budget is exceeded.
+    /// Fails if a budget is exceeded; the message names the file.
     pub fn check_sizes(&self) -> Result<usize, String> {
         let (mut templates, mut all) = (0, 0);
         let mut measured: HashMap<(ObjectKind, &str), usize> = HashMap::new();
@@ -80,7 +81,8 @@ impl<'a> Contents<'a> {
                     Entry::Vacant(new) => {
                         let text = text_of(spec).map_err(named)?;
                         let expanded = template::measure(text, self.place, &find).map_err(named)?;
-                        // The source counts too: it takes time to read, even if it expands to nothing.
+                        // The source counts too: it takes time to read, even if it expands to
+                        // nothing.
                         *new.insert(size.max(expanded))
                     }
                 };

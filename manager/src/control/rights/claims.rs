@@ -1,7 +1,7 @@
-//! Records with a service which of its volumes are mounted on behalf of a deployer. Pure.
+//! Records in a service which of its volumes are mounted on behalf of a deployer. Pure.
 //!
-//! A claim outlives later writes and rollbacks, also those of admins: restarting a service must not give it a volume that
-//! its node has refused.
+//! A claim outlives later writes and rollbacks, including those of admins: restarting a service
+//! must not give it a volume that its node denied it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +19,15 @@ use super::effects::{Effects, rollback_target};
 use super::is_only_scaled;
 use super::volumes::Volumes;
 
-/// Sets the claims of the services that `actions` write, and adds updates for other services whose files a deployer changes.
-/// `is_undo`: the actions restore a stack's earlier specs.
+/// Sets the claims of the services that `actions` write, and adds updates for other services whose
+/// files a deployer changes. `is_undo`: the actions restore a stack's earlier specs.
 pub(in crate::control) fn record(
     state: &State,
-    person: &Person,
+    principal: &Person,
     actions: &mut Vec<StoreAction>,
     is_undo: bool,
 ) {
-    let is_admin = person.has(Need::Admin);
+    let is_admin = principal.has(Need::Admin);
     if !is_admin && state.feature_level() < OWNERSHIP {
         return;
     }
@@ -35,7 +35,7 @@ pub(in crate::control) fn record(
         true => BTreeMap::new(),
         false => with_new_files(state, actions),
     };
-    let volumes = Volumes::new(state, &person.rights);
+    let volumes = Volumes::new(state, &principal.rights);
     for action in actions.iter_mut() {
         match &mut action.action {
             Some(
@@ -51,7 +51,7 @@ pub(in crate::control) fn record(
                 if is_admin {
                     by_admin(state, old, new, is_undo);
                 } else if is_fed || !is_only_scaled(old, new) {
-                    by_deployer(state, &volumes, &person.rights, old, new);
+                    by_deployer(state, &volumes, &principal.rights, old, new);
                 }
                 forget_unused(old, new);
             }
@@ -63,7 +63,7 @@ pub(in crate::control) fn record(
             _ => {}
         }
     }
-    // A job's next run has the new file, though nothing else of the job is written.
+    // A job is not rewritten when its file changes, but its next run reads the new data.
     for old in fed.into_values() {
         let mut new = Service {
             previous_spec: None,
@@ -71,7 +71,7 @@ pub(in crate::control) fn record(
             meta: expecting(old.version()),
             ..old.clone()
         };
-        by_deployer(state, &volumes, &person.rights, Some(old), &mut new);
+        by_deployer(state, &volumes, &principal.rights, Some(old), &mut new);
         if new.volume_claims != old.volume_claims {
             actions.push(update(Kind::Service(new)));
         }
@@ -99,7 +99,8 @@ fn with_new_files<'a>(state: &'a State, actions: &[StoreAction]) -> BTreeMap<&'a
     users.map(|user| (user.id.as_str(), &**user)).collect()
 }
 
-/// Claims every volume of the new spec and of the one that a rollback would restore. A volume that stays keeps its claim.
+/// Claims every volume of the new spec and of the rollback target. Volumes that the service already
+/// mounts keep their claims.
 fn by_deployer(
     state: &State,
     volumes: &Volumes<'_>,
@@ -128,7 +129,8 @@ fn by_deployer(
     new.volume_claims = claims.into_values().collect();
 }
 
-/// Drops the claims of volumes that the admin adds, and all of a privileged spec, which no deployer can change.
+/// Drops the claims of volumes that the admin adds, and all claims of a privileged spec, which no
+/// deployer can change.
 fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bool) {
     let Some(spec) = new.spec.as_ref().filter(|_| !new.volume_claims.is_empty()) else {
         return;
@@ -142,7 +144,7 @@ fn by_admin(state: &State, old: Option<&Service>, new: &mut Service, is_undo: bo
     new.volume_claims.retain_mut(|claim| {
         let had = mounts(old.and_then(|old| old.spec.as_ref()), &claim.source);
         let has = mounts(Some(spec), &claim.source);
-        // The admin takes the volume away.
+        // The admin removes the mount.
         claim.inherited &= has || !had;
         // The admin hands the service to another team.
         for (key, value) in &mut claim.limits {

@@ -1,4 +1,4 @@
-//! What a service's spec really gets in a given state. Pure.
+//! Computes the effective privileges, networks, files and volumes of a service spec. Pure.
 
 use swarm_proto::network::Driver;
 use swarm_proto::template::{self, Placeholders};
@@ -12,10 +12,10 @@ use swarm_store::{State, files_of};
 /// Stands for the task's slot in a [`NamedVolume::name`]. No volume name contains it.
 const SLOT: &str = "#";
 
-/// Everything that authorization judges of one spec.
+/// The effects of one spec that authorization checks.
 #[derive(Debug, Default)]
 pub(super) struct Effects<'a> {
-    /// The first thing that gives its program power over a node or the nodes' link.
+    /// The first setting that gives the service control over a node or the nodes' LAN.
     pub(super) privilege: Option<String>,
     /// Its log driver, if the node sends the output to a network address.
     pub(super) remote_log: Option<&'a LogDriver>,
@@ -67,12 +67,13 @@ pub(super) fn admin_network(network: &Network) -> Option<&'static str> {
     } else if network.kind() == Driver::Macvlan {
         Some("a macvlan network")
     } else {
-        // Its nodes answer for any of its addresses on their link.
+        // The nodes attract traffic for any of the network's addresses on their LAN.
         (network.is(NetworkSpec::is_routed)).then_some("a network with routed addresses")
     }
 }
 
-/// Returns the spec that the orchestrator restores, without asking anybody, if the update to `new` fails.
+/// Returns the spec that the orchestrator restores, without authorization, if the update to `new`
+/// fails.
 pub(super) fn rollback_target<'a>(
     old: Option<&'a Service>,
     new: &Service,
@@ -90,9 +91,9 @@ pub(super) fn rollback_target<'a>(
 /// A volume that a spec mounts by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NamedVolume<'a> {
-    /// As in the mount.
+    /// The mount's source, with templates unexpanded.
     pub(super) source: &'a str,
-    /// With templates expanded: [`SLOT`] for the slot, and a marker for what else differs from task to task.
+    /// The expanded name, with [`SLOT`] for the slot and markers for other per-task values.
     pub(super) name: String,
 }
 
@@ -107,7 +108,8 @@ impl<'a> NamedVolume<'a> {
         }
     }
 
-    /// Whether a task mounts the volume `name`, as far as is known before tasks exist. Nodes decide the rest.
+    /// Whether a task would mount the volume `name`, as far as the spec shows. Nodes check the
+    /// rest.
     pub(super) fn matches(&self, name: &str) -> bool {
         let rest = (self.name.split_once(SLOT)).and_then(|(before, _)| name.strip_prefix(before));
         let rest = rest.unwrap_or_default();
@@ -115,7 +117,7 @@ impl<'a> NamedVolume<'a> {
         self.name == name || (1..=digits).any(|end| self.name.replace(SLOT, &rest[..end]) == name)
     }
 
-    /// Whether a change of the service's labels makes it another volume.
+    /// Whether the volume's name depends on the service's labels.
     pub(super) fn follows_labels(&self) -> bool {
         self.source.contains("{{") && self.source.contains(".Service.Labels")
     }

@@ -1,7 +1,7 @@
-//! Which new names a limited user may take. Pure.
+//! Checks the names that a limited user gives to new objects. Pure.
 //!
-//! Stacks name their objects `STACK_NAME`, and all teams share one namespace. These rules only keep a team from taking the
-//! names of another stack; no name gives access to anything.
+//! Stacks name their objects `STACK_NAME`, and all teams share one namespace. These rules only keep
+//! a team from taking the names of another stack; no name gives access to anything.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use swarm_store::State;
 
 use super::{is_within, stack_of};
 
-/// The names of one user.
+/// The naming rules for one user.
 pub(super) struct Names<'a> {
     state: &'a State,
     rights: &'a Rights,
-    /// "shop_"; empty without limits.
+    /// The user's name prefix, such as "shop_"; empty for a user without limits.
     prefix: String,
-    /// The known prefixes that continue `prefix`, and whether each is this user's.
+    /// The known prefixes that extend `prefix`, and whether each is this user's.
     longer: OnceCell<BTreeMap<String, bool>>,
 }
 
@@ -32,7 +32,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Checks the name of a new service, network, secret or config. One without `_` is no stack's.
+    /// Checks the name of a new service, network, secret or config. A name without `_` belongs to
+    /// no stack.
     pub(super) fn check_object(&self, kind: ObjectKind, name: &str) -> Result<(), String> {
         match name.contains('_') {
             true => self.check(name).map_err(|why| {
@@ -57,7 +58,7 @@ impl<'a> Names<'a> {
             .map_err(|why| format!("the name of volume {name} {why}"))
     }
 
-    /// A name goes with the longest known prefix.
+    /// Checks a name, which belongs to the owner of its longest known prefix.
     fn check(&self, name: &str) -> Result<(), String> {
         if !self.rights.are_limited() {
             return Ok(());

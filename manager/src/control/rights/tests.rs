@@ -12,7 +12,7 @@ use swarm_store::testing::{create, network, node};
 use tonic::Code;
 
 use super::super::Control;
-use super::super::testing::{Bench, service_spec};
+use super::super::testing::{Fixture, service_spec};
 use super::*;
 
 fn of_stack(stack: &str) -> BTreeMap<String, String> {
@@ -20,21 +20,21 @@ fn of_stack(stack: &str) -> BTreeMap<String, String> {
     label.into_iter().collect()
 }
 
-fn admin(bench: &Bench) -> Control {
+fn admin(fixture: &Fixture) -> Control {
     Control {
-        person: Some(Arc::new(Person::admin("root"))),
-        ..bench.control.clone()
+        principal: Some(Arc::new(Person::admin("root"))),
+        ..fixture.control.clone()
     }
 }
 
-/// A deployer limited to this stack; without limits if it is empty.
-fn deployer(bench: &Bench, stack: &str) -> Control {
-    let mut person = Person::admin("dan");
-    person.rights.set_role(PersonRole::Deploy);
-    person.rights.labels = of_stack(stack);
+/// Returns the API as a deployer limited to `stack`, or without limits if `stack` is empty.
+fn deployer(fixture: &Fixture, stack: &str) -> Control {
+    let mut principal = Person::admin("dan");
+    principal.rights.set_role(PersonRole::Deploy);
+    principal.rights.labels = of_stack(stack);
     Control {
-        person: Some(Arc::new(person)),
-        ..bench.control.clone()
+        principal: Some(Arc::new(principal)),
+        ..fixture.control.clone()
     }
 }
 
@@ -131,7 +131,7 @@ async fn update_program(user: &Control) -> Result<(), Status> {
     user.update_config(request).await.map(drop)
 }
 
-/// The sources and whether each is inherited.
+/// Returns the source of each claim and whether it is inherited.
 fn claims(user: &Control, name: &str) -> Vec<(String, bool)> {
     let claims = stored(user, name).task_claims().into_iter();
     claims
@@ -148,11 +148,11 @@ fn denied<T: std::fmt::Debug>(result: Result<T, Status>, why: &str) {
 
 #[tokio::test]
 async fn a_macvlan_network_cannot_be_used_or_removed() {
-    let bench = Bench::new();
-    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, ""));
     let mut lan = network("n1", "lan", "192.0.2.0/24");
     lan.spec.as_mut().unwrap().driver = "macvlan".to_owned();
-    bench.write([create(lan)]);
+    fixture.write([create(lan)]);
     let r#ref = "lan".to_owned();
     denied(
         dan.remove_network(RemoveNetworkRequest { r#ref }).await,
@@ -176,8 +176,8 @@ async fn a_macvlan_network_cannot_be_used_or_removed() {
 
 #[tokio::test]
 async fn a_log_address_comes_from_an_admin_and_may_stay() {
-    let bench = Bench::new();
-    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, ""));
     let log = |name: &str, options: &[(&str, &str)]| {
         let options = options.iter();
         let driver = LogDriver {
@@ -202,8 +202,8 @@ async fn a_log_address_comes_from_an_admin_and_may_stay() {
 
 #[tokio::test]
 async fn a_file_cannot_trigger_the_rollback_to_a_privileged_version() {
-    let bench = Bench::new();
-    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, ""));
     create_program(&root).await;
     let mut web = spec("", "web", &["/etc"]);
     web.update = Some(UpdateConfig {
@@ -224,13 +224,13 @@ async fn a_file_cannot_trigger_the_rollback_to_a_privileged_version() {
 
 #[tokio::test]
 async fn restricted_volumes_are_refused_however_they_are_spelt() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let (root, dan, shop) = (
-        admin(&bench),
-        deployer(&bench, ""),
-        deployer(&bench, "shop"),
+        admin(&fixture),
+        deployer(&fixture, ""),
+        deployer(&fixture, "shop"),
     );
-    bench.write([create(node("n1", "192.0.2.1"))]);
+    fixture.write([create(node("n1", "192.0.2.1"))]);
     let ownership = |access: VolumeAccess| VolumeOwnership {
         access: access.into(),
         owners: vec![VolumeOwner {
@@ -246,7 +246,7 @@ async fn restricted_volumes_are_refused_however_they_are_spelt() {
         ]),
         ..UsageReport::default()
     };
-    bench.control.take_usage(report).await.unwrap();
+    fixture.control.store_usage(report).await.unwrap();
     for source in [
         "host12",
         "{{\"host\"}}12",
@@ -258,7 +258,7 @@ async fn restricted_volumes_are_refused_however_they_are_spelt() {
         );
     }
     make(&shop, spec("shop", "web", &["nfs"])).await.unwrap();
-    let blog = deployer(&bench, "blog");
+    let blog = deployer(&fixture, "blog");
     denied(
         make(&blog, spec("blog", "x", &["nfs"])).await,
         "another owner",
@@ -274,8 +274,8 @@ async fn restricted_volumes_are_refused_however_they_are_spelt() {
 
 #[tokio::test]
 async fn a_claim_outlives_an_admins_restart_and_rollback() {
-    let bench = Bench::new();
-    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    let fixture = Fixture::new();
+    let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
     make(&shop, spec("shop", "web", &["shop_data"]))
         .await
         .unwrap();
@@ -303,8 +303,8 @@ async fn a_claim_outlives_an_admins_restart_and_rollback() {
 
 #[tokio::test]
 async fn a_team_keeps_the_volumes_that_its_services_had() {
-    let bench = Bench::new();
-    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    let fixture = Fixture::new();
+    let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
     // Without claims, as before feature level 8.
     make(&root, spec("shop", "db", &["pgdata"])).await.unwrap();
     change(&shop, "db", |spec| spec.replicate(2, None))
@@ -323,7 +323,7 @@ async fn a_team_keeps_the_volumes_that_its_services_had() {
         .await
         .unwrap();
     assert_eq!(claims(&root, "dump"), inherited);
-    // Not after an admin has taken it away.
+    // The team loses the volume once an admin has removed its mounts.
     for name in ["db", "dump"] {
         change(&root, name, |spec| container(spec).mounts.clear())
             .await
@@ -334,8 +334,8 @@ async fn a_team_keeps_the_volumes_that_its_services_had() {
 
 #[tokio::test]
 async fn a_new_file_claims_the_volumes_of_a_job() {
-    let bench = Bench::new();
-    let (root, dan) = (admin(&bench), deployer(&bench, ""));
+    let fixture = Fixture::new();
+    let (root, dan) = (admin(&fixture), deployer(&fixture, ""));
     create_program(&root).await;
     let mut job = spec("", "job", &["data"]);
     use_program(&mut job);
@@ -350,15 +350,15 @@ async fn a_new_file_claims_the_volumes_of_a_job() {
 
 #[tokio::test]
 async fn nothing_new_is_written_while_a_manager_has_level_7() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let mut old = node("n1", "192.0.2.1");
     old.set_role(NodeRole::Manager);
     old.description = Some(NodeDescription {
         feature_level: 7,
         ..NodeDescription::default()
     });
-    bench.write([create(old)]);
-    let shop = deployer(&bench, "shop");
+    fixture.write([create(old)]);
+    let shop = deployer(&fixture, "shop");
     make(&shop, spec("shop", "web", &["shop_data"]))
         .await
         .unwrap();
@@ -368,15 +368,15 @@ async fn nothing_new_is_written_while_a_manager_has_level_7() {
         restricted_volumes: [("nfs".to_owned(), VolumeOwnership::default())].into(),
         ..UsageReport::default()
     };
-    bench.control.take_usage(report).await.unwrap();
-    let state = bench.consensus.store().state();
+    fixture.control.store_usage(report).await.unwrap();
+    let state = fixture.consensus.store().state();
     assert!(state.node("n1").unwrap().restricted_volumes.is_empty());
 }
 
 #[tokio::test]
 async fn a_team_cannot_take_the_names_of_another_stack() {
-    let bench = Bench::new();
-    let (shop, eu) = (deployer(&bench, "shop"), deployer(&bench, "shop_eu"));
+    let fixture = Fixture::new();
+    let (shop, eu) = (deployer(&fixture, "shop"), deployer(&fixture, "shop_eu"));
     denied(
         make(&shop, spec("shop", "blog_web", &[])).await,
         "must begin with shop_",
@@ -419,8 +419,8 @@ async fn a_new_volume_is_refused_while_the_service_runs_on_a_worker_of_the_first
 }
 
 async fn a_new_volume_is_refused_on_a_worker_of_level(level: u32) {
-    let bench = Bench::new();
-    let (root, shop) = (admin(&bench), deployer(&bench, "shop"));
+    let fixture = Fixture::new();
+    let (root, shop) = (admin(&fixture), deployer(&fixture, "shop"));
     let mut old = node("n1", "192.0.2.1");
     let description = old.description.get_or_insert_default();
     description.feature_level = level;
@@ -430,7 +430,7 @@ async fn a_new_volume_is_refused_on_a_worker_of_level(level: u32) {
         .unwrap();
     let mut task = swarm_store::testing::task("t1", &db.id, &[]);
     task.node_id = "n1".to_owned();
-    bench.write([create(old), create(task)]);
+    fixture.write([create(old), create(task)]);
     change(&shop, "db", new_image).await.unwrap();
     let more = |own: &mut ServiceSpec| *own = spec("shop", "db", &["shop_data", "shop_logs"]);
     denied(change(&shop, "db", more).await, "upgrade its swarmd");

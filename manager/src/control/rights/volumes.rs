@@ -1,7 +1,7 @@
-//! Which volumes a deployer may name, as far as the managers know. Pure.
+//! Checks which named volumes a deployer may mount, using the managers' information. Pure.
 //!
-//! These checks refuse a write before it stops a running task. What only a volume's node knows, it checks against the task's
-//! claim ([`super::claims`]).
+//! These checks reject a write before it stops a running task. The volume's node makes the
+//! remaining checks against the task's claim ([`super::claims`]).
 
 use std::cell::OnceCell;
 
@@ -13,7 +13,7 @@ use swarm_store::{State, is_older_than};
 use super::effects::{Effects, NamedVolume};
 use super::names::Names;
 
-/// The volumes of one deployer.
+/// The volume checks for one deployer.
 pub(super) struct Volumes<'a> {
     state: &'a State,
     rights: &'a Rights,
@@ -32,7 +32,8 @@ impl<'a> Volumes<'a> {
         }
     }
 
-    /// Checks a volume of the service `old`, or of a new one. `kept`: its present spec mounts it.
+    /// Checks a volume of the service `old`, or of a new service. `kept` means that the current
+    /// spec already mounts it.
     pub(super) fn check(
         &self,
         old: Option<&Service>,
@@ -51,7 +52,7 @@ impl<'a> Volumes<'a> {
         for node in self.state.nodes() {
             let restricted = node.restricted_volumes.iter();
             for (name, ownership) in restricted.filter(|(name, _)| volume.matches(name)) {
-                // A volume of the same name on a node that the service does not use takes nothing from it.
+                // Ignore a volume of the same name on a node that the service does not use.
                 if kept && !has_task_on(&node.id) {
                     continue;
                 }
@@ -102,7 +103,8 @@ impl<'a> Volumes<'a> {
         !volume.follows_labels() && (kept || self.is_inherited(old, volume))
     }
 
-    /// Returns the hostname of a node that may hold the service's data and gets no task with a new claim.
+    /// Returns the hostname of a node that may hold the service's data but is too old to get a task
+    /// with a new claim.
     fn older_node_of(&self, service: &Service) -> Option<&'a str> {
         let state = self.state;
         let nodes = (state.tasks_of_service(&service.id))
@@ -112,7 +114,8 @@ impl<'a> Volumes<'a> {
         hostname.filter(|_| state.feature_level() >= OWNERSHIP)
     }
 
-    /// Whether the deployer's services have this volume from an admin, or from before feature level 8.
+    /// Whether the deployer's services have this volume from an admin, or from before feature level
+    /// 8.
     fn is_inherited(&self, old: Option<&Service>, volume: &NamedVolume<'_>) -> bool {
         let gives = |service: &Service, has: &Effects<'_>| {
             has.volumes.iter().any(|other| {
@@ -124,7 +127,8 @@ impl<'a> Volumes<'a> {
             let mut annotations = service.spec.iter().flat_map(|spec| &spec.annotations);
             annotations.any(|named| self.rights.cover(&named.labels))
         };
-        // An admin may have taken it out of the spec on purpose, so there it also needs a name of the deployer's.
+        // An admin may have removed the mount on purpose, so a volume from the history also needs
+        // a claim or a name that the deployer may use.
         let in_history = |old: &Service| {
             let has_claim = claim_of(old, volume.source).is_some();
             (has_claim || self.names.check_volume(&volume.name).is_ok())

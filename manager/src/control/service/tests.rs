@@ -8,7 +8,7 @@ use swarm_store::Consensus as _;
 use swarm_store::testing::{create, network, report, task};
 use tonic::Code;
 
-use super::super::testing::{Bench, service_spec};
+use super::super::testing::{Fixture, service_spec};
 use super::*;
 
 fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
@@ -33,10 +33,10 @@ fn global(spec: &mut ServiceSpec) {
 
 #[tokio::test]
 async fn a_service_without_a_name_is_given_one() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let mut names = HashSet::new();
     for _ in 0..20 {
-        let service = bench.create_service(service_spec("")).await.unwrap();
+        let service = fixture.create_service(service_spec("")).await.unwrap();
         let name = service.spec.unwrap().annotations.unwrap().name;
         assert!(name.contains('_'), "{name}");
         assert!(names.insert(name));
@@ -58,110 +58,110 @@ fn publish(spec: &mut ServiceSpec, ports: &[u32]) {
     });
 }
 
-async fn refused(bench: &Bench, spec: ServiceSpec, code: Code, message: &str) {
-    let before = bench.objects();
-    let status = bench.create_service(spec).await.unwrap_err();
+async fn refused(fixture: &Fixture, spec: ServiceSpec, code: Code, message: &str) {
+    let before = fixture.objects();
+    let status = fixture.create_service(spec).await.unwrap_err();
     assert_eq!((status.code(), status.message()), (code, message));
-    assert_eq!(bench.objects(), before, "something is half-made");
+    assert_eq!(fixture.objects(), before, "a rejected request changed the state");
 }
 
 #[tokio::test]
 async fn a_service_is_created_with_the_ids_of_its_networks() {
-    let bench = Bench::new();
-    bench.write([create(network("n1", "my-net", "10.0.1.0/24"))]);
+    let fixture = Fixture::new();
+    fixture.write([create(network("n1", "my-net", "10.0.1.0/24"))]);
     let mut spec = service_spec("web");
     on(&mut spec, &["my-net"]);
-    let service = bench.create_service(spec).await.unwrap();
+    let service = fixture.create_service(spec).await.unwrap();
     assert_eq!(service.spec.unwrap().task.unwrap().networks[0].target, "n1");
     let again = GetServiceRequest {
         r#ref: "web".to_owned(),
     };
     assert_eq!(
-        bench.control.get_service(again).await.unwrap().id,
+        fixture.control.get_service(again).await.unwrap().id,
         service.id
     );
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_service_is_said_and_nothing_is_made() {
+async fn an_invalid_service_is_rejected_with_the_reason_and_not_created() {
     use Code::{AlreadyExists, InvalidArgument, NotFound};
-    let bench = Bench::new();
-    bench.write([create(network("n1", "my-net", "10.0.1.0/24"))]);
-    bench.create_service(service_spec("web")).await.unwrap();
+    let fixture = Fixture::new();
+    fixture.write([create(network("n1", "my-net", "10.0.1.0/24"))]);
+    fixture.create_service(service_spec("web")).await.unwrap();
 
     let mut spec = service_spec("api");
     on(&mut spec, &["missing"]);
-    refused(&bench, spec, NotFound, "network missing not found").await;
+    refused(&fixture, spec, NotFound, "network missing not found").await;
 
     let mut spec = service_spec("api");
     on(&mut spec, &["n1", "my-net"]);
     let twice = "network my-net is given more than once";
-    refused(&bench, spec, InvalidArgument, twice).await;
+    refused(&fixture, spec, InvalidArgument, twice).await;
 
     let mut spec = service_spec("api");
     container(&mut spec).image = "UPPER/case image".to_owned();
     let image = "ContainerSpec: \"UPPER/case image\" is not a valid repository/tag";
-    refused(&bench, spec, InvalidArgument, image).await;
+    refused(&fixture, spec, InvalidArgument, image).await;
 
     let mut spec = service_spec("api");
     spec.task.as_mut().unwrap().placement = Some(Placement {
         constraints: vec!["nonsense".to_owned()],
         ..Default::default()
     });
-    let before = bench.objects();
-    let status = bench.create_service(spec).await.unwrap_err();
+    let before = fixture.objects();
+    let status = fixture.create_service(spec).await.unwrap_err();
     assert_eq!(status.code(), InvalidArgument);
     assert!(status.message().contains("nonsense"));
-    assert_eq!(bench.objects(), before);
+    assert_eq!(fixture.objects(), before);
 
     let mut spec = service_spec("api");
     publish(&mut spec, &[8080, 8080]);
     let duplicate = "EndpointSpec: duplicate published ports provided: 8080/tcp";
-    refused(&bench, spec, InvalidArgument, duplicate).await;
+    refused(&fixture, spec, InvalidArgument, duplicate).await;
 
     let taken = "name conflicts with an existing object: service web already exists";
-    refused(&bench, service_spec("web"), AlreadyExists, taken).await;
+    refused(&fixture, service_spec("web"), AlreadyExists, taken).await;
 
     let dns = "name must be valid as a DNS name component";
-    refused(&bench, service_spec("not_dns!"), InvalidArgument, dns).await;
+    refused(&fixture, service_spec("not_dns!"), InvalidArgument, dns).await;
 }
 
 #[tokio::test]
 async fn a_host_port_that_is_held_on_every_node_is_taken() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let mut spec = service_spec("web");
     publish(&mut spec, &[8080]);
-    bench.create_service(spec.clone()).await.unwrap();
-    // Another replicated service may be placed beside it.
+    fixture.create_service(spec.clone()).await.unwrap();
+    // Another replicated service can be placed on a different node.
     spec.annotations.as_mut().unwrap().name = "api".to_owned();
-    bench.create_service(spec).await.unwrap();
+    fixture.create_service(spec).await.unwrap();
 
     let mut everywhere = service_spec("agent");
     global(&mut everywhere);
     publish(&mut everywhere, &[9100]);
-    let holder = bench.create_service(everywhere).await.unwrap();
+    let holder = fixture.create_service(everywhere).await.unwrap();
     let mut spec = service_spec("late");
     publish(&mut spec, &[9100]);
     let message = format!(
         "port '9100' is already in use by service 'agent' ({}) as a host-published port",
         holder.id
     );
-    refused(&bench, spec, Code::FailedPrecondition, &message).await;
+    refused(&fixture, spec, Code::FailedPrecondition, &message).await;
 }
 
 #[tokio::test]
 async fn an_update_needs_the_version_and_keeps_name_and_mode() {
-    let bench = Bench::new();
-    let service = bench.create_service(service_spec("web")).await.unwrap();
+    let fixture = Fixture::new();
+    let service = fixture.create_service(service_spec("web")).await.unwrap();
     let version = service.version();
     let update = |version, spec| {
-        bench.control.update_service(UpdateServiceRequest {
+        fixture.control.update_service(UpdateServiceRequest {
             service_id: service.id.clone(),
             version,
             spec: Some(spec),
         })
     };
-    let before = bench.objects();
+    let before = fixture.objects();
     let stale = update(version - 1, service_spec("web")).await.unwrap_err();
     assert_eq!(
         (stale.code(), stale.message()),
@@ -179,7 +179,7 @@ async fn an_update_needs_the_version_and_keeps_name_and_mode() {
         (changed.code(), changed.message()),
         (Code::Unimplemented, "service mode change is not allowed")
     );
-    assert_eq!(bench.objects(), before);
+    assert_eq!(fixture.objects(), before);
     let mut more = service_spec("web");
     more.mode = Some(ServiceMode {
         mode: Some(service_mode::Mode::Replicated(ReplicatedMode {
@@ -193,17 +193,17 @@ async fn an_update_needs_the_version_and_keeps_name_and_mode() {
 }
 
 #[tokio::test]
-async fn a_paused_update_is_over_with_the_next_one() {
-    let bench = Bench::new();
-    let mut service = bench.create_service(service_spec("web")).await.unwrap();
+async fn a_new_update_clears_a_paused_one() {
+    let fixture = Fixture::new();
+    let mut service = fixture.create_service(service_spec("web")).await.unwrap();
     for (state, kept) in [(UpdateState::Paused, false), (UpdateState::Updating, true)] {
         service.update_status = Some(UpdateStatus {
             state: state.into(),
             ..UpdateStatus::default()
         });
         service.previous_spec = None;
-        bench.write([update(object::Object::Service(service.clone()))]);
-        let stored = bench.consensus.store().state();
+        fixture.write([update(object::Object::Service(service.clone()))]);
+        let stored = fixture.consensus.store().state();
         let stored = stored.service(&service.id).unwrap();
         assert!(stored.update_status.is_some());
         let request = UpdateServiceRequest {
@@ -211,14 +211,14 @@ async fn a_paused_update_is_over_with_the_next_one() {
             version: stored.version(),
             spec: stored.spec.clone(),
         };
-        service = bench.control.update_service(request).await.unwrap();
+        service = fixture.control.update_service(request).await.unwrap();
         assert_eq!(service.update_status.is_some(), kept, "{state:?}");
     }
 }
 
 #[tokio::test]
 async fn credentials_are_kept_for_their_registry_and_never_shown() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let auth = RegistryAuth {
         username: "me".to_owned(),
         password: "hunter2".to_owned(),
@@ -227,9 +227,9 @@ async fn credentials_are_kept_for_their_registry_and_never_shown() {
     let mut spec = service_spec("web");
     container(&mut spec).image = "reg:5000/web:1".to_owned();
     container(&mut spec).pull_auth = Some(auth.clone());
-    let mut shown = bench.create_service(spec).await.unwrap();
+    let mut shown = fixture.create_service(spec).await.unwrap();
     let stored = |id: &str| {
-        let state = bench.consensus.store().state();
+        let state = fixture.consensus.store().state();
         let service = state.service(id).unwrap().clone();
         let spec = service.spec.clone().unwrap();
         spec.task.unwrap().container.clone().unwrap().pull_auth
@@ -241,7 +241,7 @@ async fn credentials_are_kept_for_their_registry_and_never_shown() {
         assert!(!format!("{shown:?}").contains("hunter2"));
         let mut spec = shown.spec.clone().unwrap();
         container(&mut spec).image = image.to_owned();
-        shown = bench
+        shown = fixture
             .control
             .update_service(UpdateServiceRequest {
                 service_id: shown.id.clone(),
@@ -252,26 +252,26 @@ async fn credentials_are_kept_for_their_registry_and_never_shown() {
             .unwrap();
         assert_eq!(stored(&shown.id), kept);
     }
-    let listed = bench
+    let listed = fixture
         .control
         .list_services(ListServicesRequest::default())
         .await
         .unwrap();
     assert!(!format!("{listed:?}").contains("hunter2"));
-    let state = bench.consensus.store().state();
+    let state = fixture.consensus.store().state();
     assert!(format!("{:?}", state.service(&shown.id)).contains("hunter2"));
 }
 
 #[tokio::test]
 async fn lists_are_sorted_filtered_and_count_tasks() {
-    let bench = Bench::new();
-    let web = bench.create_service(service_spec("web")).await.unwrap();
+    let fixture = Fixture::new();
+    let web = fixture.create_service(service_spec("web")).await.unwrap();
     let mut agent = service_spec("agent");
     global(&mut agent);
-    bench.create_service(agent).await.unwrap();
-    bench.write([create(task("t1", &web.id, &[]))]);
-    bench.write([report("t1", TaskState::Running, 1)]);
-    let list = |request| bench.control.list_services(request);
+    fixture.create_service(agent).await.unwrap();
+    fixture.write([create(task("t1", &web.id, &[]))]);
+    fixture.write([report("t1", TaskState::Running, 1)]);
+    let list = |request| fixture.control.list_services(request);
     let all = list(ListServicesRequest {
         with_status: true,
         ..Default::default()
@@ -301,8 +301,8 @@ async fn lists_are_sorted_filtered_and_count_tasks() {
 
 #[tokio::test]
 async fn a_service_that_is_missing_is_named() {
-    let bench = Bench::new();
-    let missing = bench
+    let fixture = Fixture::new();
+    let missing = fixture
         .control
         .remove_service(RemoveServiceRequest {
             r#ref: "missing".to_owned(),
@@ -313,8 +313,8 @@ async fn a_service_that_is_missing_is_named() {
         (missing.code(), missing.message()),
         (Code::NotFound, "service missing not found")
     );
-    let web = bench.create_service(service_spec("web")).await.unwrap();
-    let removed = bench
+    let web = fixture.create_service(service_spec("web")).await.unwrap();
+    let removed = fixture
         .control
         .remove_service(RemoveServiceRequest {
             r#ref: "web".to_owned(),
@@ -322,5 +322,5 @@ async fn a_service_that_is_missing_is_named() {
         .await
         .unwrap();
     assert_eq!(removed.id, web.id);
-    assert!(bench.consensus.store().state().service(&web.id).is_none());
+    assert!(fixture.consensus.store().state().service(&web.id).is_none());
 }

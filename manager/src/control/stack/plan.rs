@@ -1,4 +1,5 @@
-//! What to do so that a stack is as its file says. Pure: plans on a copy of the state, on which each step is tried.
+//! Plans the changes that bring a stack to its desired state. Pure: each step is tried on a copy of
+//! the state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -21,30 +22,30 @@ use super::super::references::Budget;
 use super::super::{create, error, expecting, network, remove, service, update, validate};
 use crate::clock::{since_epoch, timestamp};
 
-/// The label that says to which stack an object belongs: Docker's.
+/// Docker's label for the stack that an object belongs to.
 const NAMESPACE: &str = "com.docker.stack.namespace";
 
-/// What a stack is to have.
+/// The desired state of a stack.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct DesiredStack {
     pub(super) stack: String,
-    /// What it has besides is removed.
+    /// Whether to remove the stack's objects that are not listed here.
     prune: bool,
     pub(super) dry_run: bool,
     networks: Vec<NetworkSpec>,
     files: Vec<(ObjectKind, FileSpec)>,
     services: Vec<ServiceSpec>,
-    /// Kinds and names of objects that are not to be there.
+    /// Kinds and names of objects to remove.
     gone: BTreeSet<(String, String)>,
-    /// These are the objects of an earlier deployment; others of the stack stay.
-    takes_back: bool,
-    /// The volume claims that each of its services had then, by name.
+    /// Whether this undoes a deployment. The stack's other objects are then left alone.
+    is_undo: bool,
+    /// For an undo, the volume claims to restore, by service name.
     claims: BTreeMap<String, Vec<VolumeClaim>>,
 }
 
-/// What is to be done, and the way back.
+/// The actions of a deployment, and its undo record.
 #[derive(Debug, Default)]
-pub(super) struct Planned {
+pub(super) struct Plan {
     pub(super) stack: String,
     pub(super) actions: Vec<StoreAction>,
     pub(super) changes: Vec<StackChange>,
@@ -52,7 +53,7 @@ pub(super) struct Planned {
     warnings: Vec<String>,
 }
 
-impl Wanted {
+impl DesiredStack {
     pub(super) fn add(&mut self, part: Part) {
         match part {
             Part::Head(head) => {
@@ -67,13 +68,13 @@ impl Wanted {
         }
     }
 
-    /// Refuses what can never work, whatever the cluster has.
+    /// Runs the checks that need no cluster state.
     pub(super) fn check(&self) -> Result<(), Status> {
         let plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
         let begins_well = self.stack.starts_with(|c: char| c.is_ascii_alphanumeric());
         if !begins_well || !self.stack.chars().all(plain) || self.stack.len() > 128 {
             return Err(Status::invalid_argument(format!(
-                "invalid stack name: {:?}: letters, digits, \"-\" and \"_\", as in \"shop\"",
+                "invalid stack name: {:?}: use only letters, digits, \"-\" and \"_\", as in \"shop\"",
                 self.stack
             )));
         }
@@ -86,32 +87,32 @@ impl Wanted {
                 .map_err(error::invalid)
                 .map_err(named)?;
         }
-        in_a_circle(&self.services).map_or(Ok(()), |name| {
-            let message = format!("service {name} waits for itself, by way of what it depends on");
+        find_cycle(&self.services).map_or(Ok(()), |name| {
+            let message = format!("service {name} is part of a dependency cycle");
             Err(Status::invalid_argument(message))
         })
     }
 
-    /// What is to be done at this state.
+    /// Plans the deployment against `state`.
     pub(super) fn plan(
         &self,
         state: &Arc<State>,
         now: Duration,
         budget: &mut Budget,
-    ) -> Result<Planned, Status> {
+    ) -> Result<Plan, Status> {
         let mut planner = Planner {
             stack: &self.stack,
             state: State::clone(state),
             at: timestamp(now),
-            planned: Planned {
+            planned: Plan {
                 stack: self.stack.clone(),
-                ..Planned::default()
+                ..Plan::default()
             },
             renewed: HashSet::new(),
-            takes_back: self.takes_back,
+            is_undo: self.is_undo,
             budget,
         };
-        planner.services_gone(self)?;
+        planner.remove_services(self)?;
         for spec in &self.networks {
             planner.network(spec)?;
         }
@@ -125,12 +126,13 @@ impl Wanted {
             )?;
         }
         planner.renew_others()?;
-        planner.others_gone(self)?;
+        planner.remove_others(self)?;
         Ok(planner.planned)
     }
 
-    /// Whether an object of the stack is to go. One of a kind that the file does not name stays without `prune`.
-    fn goes(&self, kind: ObjectKind, name: &str) -> bool {
+    /// Whether to remove an object of the stack. An object missing from the file stays unless
+    /// `prune` is set.
+    fn should_remove(&self, kind: ObjectKind, name: &str) -> bool {
         let of_networks = || self.networks.iter().any(|spec| spec.name() == name);
         let is_wanted = match kind {
             ObjectKind::Service => self.services.iter().any(|spec| spec.name() == name),
@@ -142,8 +144,8 @@ impl Wanted {
     }
 }
 
-/// A service that depends on itself.
-fn in_a_circle(services: &[ServiceSpec]) -> Option<&str> {
+/// Finds a service that is part of a dependency cycle.
+fn find_cycle(services: &[ServiceSpec]) -> Option<&str> {
     let needs: BTreeMap<&str, Vec<&str>> = services
         .iter()
         .map(|spec| {
@@ -170,19 +172,19 @@ fn in_a_circle(services: &[ServiceSpec]) -> Option<&str> {
 
 struct Planner<'a> {
     stack: &'a str,
-    /// With everything that was planned so far.
+    /// A copy of the state with the planned actions applied.
     state: State,
     at: Timestamp,
-    planned: Planned,
-    /// Services whose tasks are to be replaced, because a file of theirs has changed.
+    planned: Plan,
+    /// Services whose tasks must be replaced because one of their secrets or configs changed.
     renewed: HashSet<String>,
-    /// The way back from a deployment, and no file.
-    takes_back: bool,
+    /// Whether this plan undoes a deployment.
+    is_undo: bool,
     budget: &'a mut Budget,
 }
 
 impl Planner<'_> {
-    /// Tries the actions on the copy, and plans them.
+    /// Applies the actions to the copy and adds them to the plan.
     fn act(&mut self, actions: Vec<StoreAction>) -> Result<(), Status> {
         let transaction = Transaction {
             actions,
@@ -206,8 +208,8 @@ impl Planner<'_> {
         });
     }
 
-    /// Notes the way back.
-    fn was(&mut self, kind: ObjectKind, name: &str, before: Option<Before>) {
+    /// Records the object's previous spec for a later undo.
+    fn record_undo(&mut self, kind: ObjectKind, name: &str, before: Option<Before>) {
         self.planned.changes.push(StackChange {
             name: name.to_owned(),
             kind: kind.word().to_owned(),
@@ -216,14 +218,14 @@ impl Planner<'_> {
         });
     }
 
-    /// Adds the service's volume claims to the change that was noted last.
-    fn had_claims(&mut self, old: &Service) {
+    /// Adds the service's volume claims to the last recorded change.
+    fn record_claims(&mut self, old: &Service) {
         if let Some(change) = self.planned.changes.last_mut() {
             change.volume_claims = old.task_claims();
         }
     }
 
-    /// Refuses an object of somebody else's.
+    /// Rejects an object that does not belong to this stack.
     fn check_owner(
         &self,
         kind: ObjectKind,
@@ -236,7 +238,7 @@ impl Planner<'_> {
         }
         let kind = kind.word();
         Err(Status::failed_precondition(format!(
-            "{kind} {name} is there and does not belong to stack {}: remove it, or name it under \"external\"",
+            "{kind} {name} already exists and does not belong to stack {}: remove it, or declare it as \"external\"",
             self.stack
         )))
     }
@@ -260,7 +262,7 @@ impl Planner<'_> {
         let Some(there) = self.state.network_by_name(name).cloned() else {
             self.act(vec![create(object::Object::Network(new))])?;
             self.step(StackAction::Create, kind, name, String::new());
-            self.was(kind, name, None);
+            self.record_undo(kind, name, None);
             return Ok(());
         };
         let has: Vec<_> = there.cidrs().collect();
@@ -277,7 +279,7 @@ impl Planner<'_> {
             }
             pools
         });
-        // Others may have written its labels, and what is as good as nothing.
+        // Ignore labels, which other clients may have written, and unset versus default values.
         let settings = [
             ("driver", old.kind() != spec.kind()),
             ("enable_ipv4", old.no_ipv4 != spec.no_ipv4),
@@ -289,10 +291,10 @@ impl Planner<'_> {
         ];
         if let Some((setting, _)) = settings.iter().find(|(_, differs)| *differs) {
             return Err(Status::failed_precondition(format!(
-                "network {name} is there with another {setting}, and a network cannot be changed: give the new one another name, or remove the stack first"
+                "network {name} already exists with a different {setting}, which cannot be changed: give the new one another name, or remove the stack first"
             )));
         }
-        // A deployment can be undone, and a subnet cannot be taken away.
+        // A deployment must be undoable, but a subnet cannot be removed.
         if let Some(new) = wanted.iter().find(|pool| {
             !pool
                 .subnet
@@ -300,25 +302,25 @@ impl Planner<'_> {
                 .is_ok_and(|subnet| has.contains(&subnet))
         }) {
             return Err(Status::failed_precondition(format!(
-                "network {name} is there with another ipam: first `swarm network update --subnet-add {} {name}`",
+                "network {name} already exists with a different ipam: first run `swarm network update --subnet-add {} {name}`",
                 new.subnet
             )));
         }
-        // A file that says nothing of a policy does not open a network.
-        if spec.policy == old.policy || (spec.policy.is_none() && !self.takes_back) {
+        // A file without a policy keeps the network's current policy.
+        if spec.policy == old.policy || (spec.policy.is_none() && !self.is_undo) {
             self.step(StackAction::Keep, kind, name, String::new());
             return Ok(());
         }
-        network::check_nodes_follow(&self.state)?;
+        network::check_node_levels(&self.state)?;
         let mut changed = Network::clone(&there);
         changed.spec.get_or_insert_default().policy = spec.policy;
         self.act(vec![update(object::Object::Network(changed))])?;
         self.step(StackAction::Update, kind, name, "policy".to_owned());
-        self.was(kind, name, Some(Before::Network(old)));
+        self.record_undo(kind, name, Some(Before::Network(old)));
         Ok(())
     }
 
-    /// A secret or a config. One without data keeps what it has.
+    /// Plans a secret or config. A spec without data keeps the current data.
     fn file(&mut self, kind: ObjectKind, spec: &FileSpec) -> Result<(), Status> {
         let name = spec.name();
         let id = self.state.resolve(kind, name).ok();
@@ -333,13 +335,13 @@ impl Planner<'_> {
         if spec.data.is_empty() {
             let Some(old) = &old else {
                 return Err(Status::failed_precondition(format!(
-                    "{} {name} was removed, and what it held is kept nowhere: deploy the stack's file again, or create it first",
+                    "{} {name} was removed, and its data is not retained: deploy the stack's file again, or create it first",
                     kind.word()
                 )));
             };
-            if self.takes_back {
+            if self.is_undo {
                 self.planned.warnings.push(format!(
-                    "{} {name} keeps the data that it has now: what it held before is kept nowhere",
+                    "{} {name} keeps its current data: the previous data is not retained",
                     kind.word()
                 ));
             }
@@ -351,7 +353,7 @@ impl Planner<'_> {
             let id = random_id();
             self.act(vec![create(file_object(kind, id, 0, spec))])?;
             self.step(StackAction::Create, kind, name, String::new());
-            self.was(kind, name, None);
+            self.record_undo(kind, name, None);
             return Ok(());
         };
         self.check_owner(kind, name, old.annotations.as_ref())?;
@@ -378,11 +380,11 @@ impl Planner<'_> {
         ))])?;
         let detail = if has_new_data { "data" } else { "labels" };
         self.step(StackAction::Update, kind, name, detail.to_owned());
-        self.was(kind, name, Some(before_file(kind, old)));
+        self.record_undo(kind, name, Some(before_file(kind, old)));
         Ok(())
     }
 
-    /// `claims`: those that come back with an earlier spec.
+    /// Plans a service. `claims` are the volume claims that an undo restores.
     fn service(&mut self, spec: &ServiceSpec, claims: &[VolumeClaim]) -> Result<(), Status> {
         let (kind, name) = (ObjectKind::Service, spec.name());
         let named = |status: Status| {
@@ -403,12 +405,12 @@ impl Planner<'_> {
             let actions = actions.chain([create(object::Object::Service(new))]);
             self.act(actions.collect()).map_err(named)?;
             self.step(StackAction::Create, kind, name, String::new());
-            self.was(kind, name, None);
+            self.record_undo(kind, name, None);
             return Ok(());
         };
         let old_spec = old.spec.clone().unwrap_or_default();
         self.check_owner(kind, name, old_spec.annotations.as_ref())?;
-        // A deployment does not take away the replicas that the load has asked for.
+        // Keep the replica count that the autoscaler chose.
         if let (Some(range), Some(now)) = (spec.autoscale(), old_spec.replicated()) {
             spec.replicate(now.replicas.unwrap_or(1), Some(range));
         }
@@ -445,12 +447,12 @@ impl Planner<'_> {
             differences(&old_spec, &new_spec),
         );
         let before = with_names(&self.state, old_spec);
-        self.was(kind, name, Some(Before::Service(before)));
-        self.had_claims(&old);
+        self.record_undo(kind, name, Some(Before::Service(before)));
+        self.record_claims(&old);
         Ok(())
     }
 
-    /// Services of others that have a file of this stack get new tasks, too.
+    /// Replaces the tasks of services outside the stack that use one of its changed files.
     fn renew_others(&mut self) -> Result<(), Status> {
         for id in std::mem::take(&mut self.renewed) {
             if let Some(old) = self.state.service(&id) {
@@ -479,22 +481,22 @@ impl Planner<'_> {
     ) -> Result<(), Status> {
         self.act(vec![remove(kind, id, 0)])?;
         self.step(StackAction::Remove, kind, name, String::new());
-        self.was(kind, name, Some(before));
+        self.record_undo(kind, name, Some(before));
         Ok(())
     }
 
-    /// First: their ports may be wanted by others.
-    fn services_gone(&mut self, wanted: &Wanted) -> Result<(), Status> {
+    /// Plans the removal of services. Runs first, because other services may need their ports.
+    fn remove_services(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
         let all: Vec<Arc<Service>> = self.state.services().cloned().collect();
         for old in all {
             let spec = old.spec.clone().unwrap_or_default();
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.goes(ObjectKind::Service, old.name()) {
+            if is_ours && wanted.should_remove(ObjectKind::Service, old.name()) {
                 let before = Before::Service(with_names(&self.state, spec));
                 self.remove(ObjectKind::Service, &old.id, old.name(), before)?;
-                self.had_claims(&old);
+                self.record_claims(&old);
             } else if is_ours
-                && !wanted.takes_back
+                && !wanted.is_undo
                 && !wanted.services.iter().any(|spec| spec.name() == old.name())
             {
                 let detail = "not in the file: --prune removes it".to_owned();
@@ -504,19 +506,19 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Last: services may have used them.
-    fn others_gone(&mut self, wanted: &Wanted) -> Result<(), Status> {
+    /// Plans the removal of networks, secrets and configs. Runs last, once no service uses them.
+    fn remove_others(&mut self, wanted: &DesiredStack) -> Result<(), Status> {
         let networks: Vec<Arc<Network>> = self.state.networks_after("").cloned().collect();
         for old in networks.iter().filter(|old| !old.removing) {
             let spec = old.spec.clone().unwrap_or_default();
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.goes(ObjectKind::Network, old.name()) {
+            if is_ours && wanted.should_remove(ObjectKind::Network, old.name()) {
                 let (kind, before) = (ObjectKind::Network, Before::Network(spec));
                 let removed = self.remove(kind, &old.id, old.name(), before);
                 if wanted.services.is_empty() {
                     removed?;
                 } else if removed.is_err() {
-                    // The tasks that are on it are about to be replaced.
+                    // The tasks on the network are about to be replaced.
                     let detail = "still in use: the next deployment can remove it".to_owned();
                     self.step(StackAction::Keep, kind, old.name(), detail);
                 }
@@ -530,7 +532,7 @@ impl Planner<'_> {
         for (kind, id, spec) in files {
             let spec = spec.unwrap_or_default();
             let is_ours = belongs(spec.annotations.as_ref(), self.stack);
-            if is_ours && wanted.goes(kind, spec.name()) {
+            if is_ours && wanted.should_remove(kind, spec.name()) {
                 let name = spec.name().to_owned();
                 self.remove(kind, &id, &name, before_file(kind, spec))?;
             }
@@ -552,7 +554,7 @@ fn file_object(kind: ObjectKind, id: String, version: u64, spec: FileSpec) -> ob
     }
 }
 
-/// What a secret held is kept nowhere.
+/// Returns the undo record of a file. A secret's data is never retained.
 fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
     if kind == ObjectKind::Secret {
         spec.data.clear();
@@ -561,7 +563,8 @@ fn before_file(kind: ObjectKind, mut spec: FileSpec) -> Before {
     Before::Config(spec)
 }
 
-/// The spec with names of networks, secrets and configs: they may be made anew until it is put back.
+/// Makes the spec refer to networks, secrets and configs by name, because they may be recreated
+/// with new IDs before the spec is restored.
 fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
     let Some(task) = &mut spec.task else {
         return spec;
@@ -579,7 +582,7 @@ fn with_names(state: &State, mut spec: ServiceSpec) -> ServiceSpec {
     spec
 }
 
-/// What an update changes, for people: "image, env".
+/// Summarizes the differences between two specs for display: "image, env".
 #[must_use]
 pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
     let (old_task, new_task) = (
@@ -625,7 +628,7 @@ pub fn differences(old: &ServiceSpec, new: &ServiceSpec) -> String {
     }
 }
 
-/// What is kept of the stack's deployments, in their order.
+/// Returns the records of the stack's deployments, oldest first.
 pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> Vec<&'a Arc<StackRevision>> {
     let kept = state.stack_revisions().filter(|kept| kept.stack == stack);
     let mut kept: Vec<_> = kept.collect();
@@ -633,8 +636,8 @@ pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> Vec<&'a Arc<StackR
     kept
 }
 
-/// What is kept of stacks that are gone, and were last changed so long ago.
-pub(super) fn forgotten(state: &State, before: Duration) -> Vec<&Arc<StackRevision>> {
+/// Returns the records of removed stacks whose last deployment was earlier than `before`.
+pub(super) fn expired(state: &State, before: Duration) -> Vec<&Arc<StackRevision>> {
     let mut last: HashMap<&str, Duration> = HashMap::new();
     for kept in state.stack_revisions() {
         let made = kept.meta.and_then(|meta| meta.created_at);
@@ -667,12 +670,12 @@ pub(super) fn forgotten(state: &State, before: Duration) -> Vec<&Arc<StackRevisi
         .collect()
 }
 
-/// Number of the last deployment; 0 if there was none.
+/// Returns the number of the last deployment, or 0 if there was none.
 pub(super) fn last_revision(state: &State, stack: &str) -> u64 {
     revisions(state, stack).last().map_or(0, |last| last.number)
 }
 
-/// The last deployment that was not taken back, and takes none back.
+/// Returns the last deployment that was not undone and is not itself an undo.
 pub(super) fn last_to_undo(state: &State, stack: &str) -> Result<u64, Status> {
     let kept = revisions(state, stack);
     let undone: HashSet<u64> = kept.iter().map(|kept| kept.undoes).collect();
@@ -680,23 +683,23 @@ pub(super) fn last_to_undo(state: &State, stack: &str) -> Result<u64, Status> {
     let last = candidates.find(|kept| !undone.contains(&kept.number));
     last.map(|kept| kept.number).ok_or_else(|| {
         Status::failed_precondition(format!(
-            "stack {stack} has no deployment that can be taken back: `swarm stack history {stack}` shows them"
+            "stack {stack} has no deployment that can be undone: `swarm stack history {stack}` shows them"
         ))
     })
 }
 
-/// What is to be done so that a deployment is taken back.
-pub(super) fn back(
+/// Plans the undo of the deployment `number`.
+pub(super) fn undo(
     state: &Arc<State>,
     stack: &str,
     number: u64,
     now: Duration,
     budget: &mut Budget,
-) -> Result<Planned, Status> {
-    let mut wanted = Wanted {
+) -> Result<Plan, Status> {
+    let mut wanted = DesiredStack {
         stack: stack.to_owned(),
-        takes_back: true,
-        ..Wanted::default()
+        is_undo: true,
+        ..DesiredStack::default()
     };
     let of_it = revisions(state, stack).into_iter();
     let of_it = of_it.filter(|kept| kept.number == number);
@@ -720,8 +723,8 @@ pub(super) fn back(
     wanted.plan(state, now, budget)
 }
 
-impl Planned {
-    /// For people, with the identifiers that the objects have in this state.
+impl Plan {
+    /// Converts the plan to its API form, with the IDs that the objects have in `state`.
     pub(super) fn shown(self, state: &State, revision: u64) -> StackPlan {
         let mut steps = self.steps;
         for step in &mut steps {

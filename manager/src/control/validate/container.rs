@@ -1,4 +1,4 @@
-//! What a user may ask of a container: its image, program, files, mounts and names.
+//! Validates a container spec: image, command, secrets and configs, mounts and DNS settings.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ fn file(kind: ObjectKind, file: &FileReference) -> Result<(), Invalid> {
     text::line("target", &file.target)?;
     let path = file_path(kind, file);
     let is_odd = path.ends_with('/') || path.split('/').any(|part| matches!(part, "." | ".."));
-    // Without a target it is called as the managers know it.
+    // An empty target defaults to the name of the secret or config.
     if is_odd && !file.target.is_empty() {
         return Err(Invalid::argument(format!(
             "invalid {} target {}: it must be the path of a file, as in target=/etc/app/key",
@@ -150,7 +150,7 @@ pub(super) fn resolver(container: &ContainerSpec) -> Result<(), Invalid> {
         })?;
     }
     for domain in &container.dns_search {
-        // A single dot means: search nowhere.
+        // A single dot disables search domains.
         if domain != "." {
             text::domain("search domain", domain.trim_end_matches('.'))?;
         }
@@ -232,7 +232,7 @@ fn bind(mount: &Mount) -> Result<(), Invalid> {
 
 fn volume(mount: &Mount) -> Result<(), Invalid> {
     let name = &mount.source;
-    // The name of a directory on each node.
+    // The name becomes a directory name on each node.
     if !name.is_empty() && !is_container_name(name) {
         return Err(Invalid::argument(format!(
             "invalid volume name {}: only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed; a directory of the node needs type=bind",
@@ -275,7 +275,7 @@ fn tmpfs(mount: &Mount) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// The path without `.` and double slashes, if it is absolute and never goes up.
+/// Normalizes an absolute path. Returns `None` if it is relative or contains `..` or a NUL byte.
 pub(super) fn absolute(path: &str) -> Option<PathBuf> {
     let parsed = Path::new(path);
     let plain = parsed
@@ -316,7 +316,7 @@ pub(super) fn health(check: &HealthConfig) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// A signal's name, with or without `SIG`, or its number.
+/// Whether `text` is a signal name, with or without `SIG`, or a signal number.
 pub(super) fn is_signal(text: &str) -> bool {
     const NAMES: [&str; 34] = [
         "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT",
@@ -344,7 +344,7 @@ pub(super) fn is_signal(text: &str) -> bool {
             .is_some_and(|rest| real_time(rest, '-'))
 }
 
-/// A Linux capability, with or without `CAP_`, or `ALL`.
+/// Whether `text` is a Linux capability, with or without `CAP_`, or `ALL`.
 pub(super) fn is_capability(text: &str) -> bool {
     const NAMES: [&str; 42] = [
         "ALL",

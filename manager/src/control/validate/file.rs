@@ -1,21 +1,21 @@
-//! Secrets and configs.
+//! Validates secrets and configs.
 
 use swarm_proto::template;
 use swarm_proto::v1::{FileSpec, ObjectKind};
 
 use super::{Invalid, bounded, text};
 
-/// A secret has fewer bytes than this, as with Docker.
+/// Exclusive size limit of a secret in bytes, as in Docker.
 const SECRET_MAX: usize = 500 << 10;
-/// So does a config.
+/// Exclusive size limit of a config in bytes, as in Docker.
 const CONFIG_MAX: usize = 1000 << 10;
-/// Characters of a name.
+/// Maximum length of a name.
 const NAME_MAX: usize = 64;
 
-/// What a secret or a config may be.
+/// Validates a secret or config.
 ///
 /// # Errors
-/// Name, labels, size or template are not accepted.
+/// Fails if the name, labels, size or template are invalid.
 pub fn file(kind: ObjectKind, spec: &FileSpec) -> Result<(), Invalid> {
     let annotations = spec.annotations.clone().unwrap_or_default();
     name(&annotations.name)?;
@@ -39,7 +39,7 @@ pub fn file(kind: ObjectKind, spec: &FileSpec) -> Result<(), Invalid> {
             template::check(text).map_err(Invalid::argument)
         }
         other => Err(Invalid::argument(format!(
-            "template driver {} is not known; there is \"golang\"",
+            "template driver {} is not supported: use \"golang\"",
             text::quoted(other)
         ))),
     }

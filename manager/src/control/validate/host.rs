@@ -1,5 +1,5 @@
-//! What a user may ask of a task's node, beyond what every container gets. What needs the cluster's consent is in
-//! [`super::super::privileges`].
+//! Validates a task's host options and log driver. [`super::super::privileges`] checks the options
+//! that the cluster must allow.
 
 use swarm_proto::host::ULIMITS;
 use swarm_proto::log_driver::LogError;
@@ -17,7 +17,7 @@ pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
     ] {
         if !matches!(value.as_str(), "" | "host") {
             return Err(Invalid::unsupported(format!(
-                "{what} {} is for containers of one node only (`swarm run`): a service has \"host\", or its own",
+                "{what} {} is only for standalone containers (`swarm run`): a service supports only \"host\" or a private namespace",
                 text::quoted(value)
             )));
         }
@@ -55,7 +55,7 @@ pub(super) fn host_options(options: &HostOptions) -> Result<(), Invalid> {
             || name == "kernel.sem";
         if !is_own {
             return Err(Invalid::argument(format!(
-                "sysctl {} is the node's own: a container has net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
+                "sysctl {} is not namespaced: a container can set only net.*, fs.mqueue.*, kernel.msg*, kernel.shm* and kernel.sem",
                 text::quoted(name)
             )));
         }

@@ -1,4 +1,4 @@
-//! How a service may answer its load, and the silence of a node.
+//! Validates a service's autoscaling range and its policy for unreachable nodes (`--on-silence`).
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use swarm_proto::v1::{ReplicatedMode, ServiceSpec, SilenceAction, SilencePolicy}
 
 use super::{Invalid, duration};
 
-/// Less, and an election or the change to another manager would stop tasks.
+/// Minimum delay of the stop action. With less, an election or a reconnect would stop tasks.
 const STOP_AFTER_MIN: Duration = Duration::from_secs(5);
 
 pub(super) fn autoscale(mode: &ReplicatedMode, most: u64) -> Result<(), Invalid> {
@@ -17,24 +17,24 @@ pub(super) fn autoscale(mode: &ReplicatedMode, most: u64) -> Result<(), Invalid>
     match [1, range.min, mode.replicas.unwrap_or(1), range.max, most].is_sorted() {
         true => Ok(()),
         false => Err(Invalid::argument(format!(
-            "invalid replicas {}..{}: the first number must be at least 1, the second from that to {most}, and the replicas between them",
+            "invalid replicas {}..{}: the minimum must be at least 1, the maximum between the minimum and {most}, and the replica count within the range",
             range.min, range.max
         ))),
     }
 }
 
 pub(super) fn silence(policy: &SilencePolicy, spec: &ServiceSpec) -> Result<(), Invalid> {
-    let after = duration("time of silence", policy.after.as_ref())?.unwrap_or_default();
+    let after = duration("--on-silence delay", policy.after.as_ref())?.unwrap_or_default();
     match SilenceAction::try_from(policy.action) {
         Err(_) => Err(Invalid::argument(format!(
-            "unknown action {} on silence",
+            "unknown --on-silence action {}",
             policy.action
         ))),
         Ok(_) if spec.is_job() => Err(Invalid::argument(
             "the tasks of a job are replaced when their node is down: leave out --on-silence",
         )),
         Ok(SilenceAction::Stop) if after < STOP_AFTER_MIN => Err(Invalid::argument(format!(
-            "a task can be stopped after {STOP_AFTER_MIN:?} of silence at the earliest: a node may need as long to find another manager"
+            "the delay of --on-silence stop must be at least {STOP_AFTER_MIN:?}: a node may need that long to reconnect to another manager"
         ))),
         Ok(_) => Ok(()),
     }

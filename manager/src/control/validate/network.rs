@@ -1,4 +1,4 @@
-//! What a user may ask of a network.
+//! Validates network specs.
 
 use std::net::IpAddr;
 
@@ -10,26 +10,26 @@ use swarm_proto::v1::{IpamPool, NetworkSpec};
 
 use super::{Invalid, bounded, text};
 
-/// Most rules of one network.
+/// Maximum number of policy rules per network.
 const RULES_MAX: usize = 1024;
-/// Characters of the name of a link.
+/// Maximum length of an interface name.
 const LINK_MAX: usize = 15;
-/// Least MTU that IPv4 allows.
+/// Minimum MTU that IPv4 allows.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65535;
-/// The largest subnet.
+/// Prefix length of the largest subnet.
 const PREFIX_MIN: u8 = 8;
-/// Bits of the smallest subnet: gateway, a virtual address, and some tasks.
+/// Host bits of the smallest subnet, which fits a gateway, a virtual IP and a few tasks.
 const HOST_BITS_MIN: u8 = 3;
-/// Names of networks that every node has by itself.
+/// Names of the built-in networks of every node.
 const PREDEFINED: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", GATEWAY_BRIDGE];
 
-/// Checks a network's spec. Returns the MTU it asks for; 0 when it does not say.
+/// Validates a network spec. Returns the requested MTU, or 0 if none is set.
 ///
-/// Overlaps with other networks and with the nodes' routes are apply's to refuse.
+/// Apply rejects overlaps with other networks and with the nodes' routes.
 ///
 /// # Errors
-/// The first part that is not accepted.
+/// Fails on the first invalid field.
 pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
     bounded("network", spec)?;
     let annotations = spec
@@ -46,12 +46,12 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
     text::labels("label", &annotations.labels)?;
     if Driver::named(&spec.driver).is_none() {
         return Err(Invalid::unsupported(format!(
-            "network driver {} is not available: overlay, macvlan and bridge are",
+            "network driver {} is not available: the supported drivers are overlay, macvlan and bridge",
             text::quoted(&spec.driver)
         )));
     }
     let mtu = driver_options(spec)?;
-    go_together(spec)?;
+    check_combinations(spec)?;
     if let Some(policy) = &spec.policy {
         text::count("rule", policy.allow.len(), RULES_MAX)?;
         for text in &policy.allow {
@@ -61,7 +61,7 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
     if let Some(ipam) = &spec.ipam {
         if !ipam.driver.is_empty() && ipam.driver != "default" {
             return Err(Invalid::unsupported(format!(
-                "address manager {} is not available: only default is",
+                "unsupported IPAM driver {}: use \"default\"",
                 text::quoted(&ipam.driver)
             )));
         }
@@ -70,28 +70,28 @@ pub fn network_spec(spec: &NetworkSpec) -> Result<u32, Invalid> {
     Ok(mtu)
 }
 
-/// Reads a rule of a network's policy.
+/// Parses a network policy rule.
 ///
 /// # Errors
-/// It says how rules are written.
+/// Fails if the rule is malformed; the message explains the syntax.
 pub fn rule(text: &str) -> Result<Rule, Invalid> {
     text.parse()
         .map_err(|why| Invalid::argument(format!("invalid rule {}: {why}", text::quoted(text))))
 }
 
-fn go_together(spec: &NetworkSpec) -> Result<(), Invalid> {
+fn check_combinations(spec: &NetworkSpec) -> Result<(), Invalid> {
     let pools = spec.ipam.as_ref().map_or(&[][..], |ipam| &ipam.configs);
     let has = |ipv6| pools.iter().any(|pool| is_ipv6(&pool.subnet) == ipv6);
     let is_macvlan = spec.kind() == Driver::Macvlan;
-    let refusals = [
+    let conflicts = [
         (spec.no_ipv4 && !spec.ipv6, "IPv4 or IPv6 must be enabled"),
         (
             spec.ingress && (spec.kind() != Driver::Overlay || spec.no_ipv4 || has(true)),
-            "the ingress network is an overlay with IPv4; with --ipv6 it needs no IPv6 subnet",
+            "the ingress network must be an overlay with IPv4; --ipv6 is allowed, but no IPv6 subnet",
         ),
         (
             spec.policy.is_some() && (spec.ingress || is_macvlan),
-            "strangers reach an ingress or macvlan network: it can have no rules of who talks to whom",
+            "an ingress or macvlan network is reachable from outside the cluster, so it cannot have a network policy",
         ),
         (
             spec.is_routed() && !has(true),
@@ -99,10 +99,10 @@ fn go_together(spec: &NetworkSpec) -> Result<(), Invalid> {
         ),
         (
             is_macvlan && !has(spec.no_ipv4),
-            "a macvlan network needs the --subnet of its link; --ip-range says which part is for containers",
+            "a macvlan network needs the --subnet of its parent interface; --ip-range selects the part for containers",
         ),
     ];
-    match refusals.into_iter().find(|(applies, _)| *applies) {
+    match conflicts.into_iter().find(|(applies, _)| *applies) {
         Some((_, why)) => Err(Invalid::argument(why)),
         None => Ok(()),
     }
@@ -127,7 +127,7 @@ fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
             name if !known.contains(&name) => {
                 let (option, known) = (text::quoted(option), known.join(", "));
                 return Err(Invalid::argument(format!(
-                    "unknown driver option {option}: known are {known}"
+                    "unknown driver option {option}: expected one of {known}"
                 )));
             }
             option::MTU => {
@@ -147,7 +147,7 @@ fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
                 let plain = value.bytes().all(|byte| byte.is_ascii_graphic());
                 (
                     plain && (1..=LINK_MAX).contains(&value.len()),
-                    "the name of a link".to_owned(),
+                    "an interface name".to_owned(),
                 )
             }
         };
@@ -161,10 +161,10 @@ fn driver_options(spec: &NetworkSpec) -> Result<u32, Invalid> {
     Ok(mtu)
 }
 
-/// Checks subnets that a network of this spec is to have.
+/// Validates address pools for a network with this spec.
 ///
 /// # Errors
-/// The first that is not accepted.
+/// Fails on the first invalid pool.
 pub fn pools(spec: &NetworkSpec, configs: &[IpamPool]) -> Result<(), Invalid> {
     text::count("subnet", configs.len(), SUBNETS_MAX)?;
     let mut subnets: Vec<IpNet> = Vec::with_capacity(configs.len());
@@ -222,7 +222,7 @@ fn gateway(subnet: &IpNet, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// A block of addresses without host bits.
+/// Parses a CIDR block, which must have no host bits set.
 fn cidr(what: &str, text: &str) -> Result<IpNet, Invalid> {
     let parsed: IpNet = text.parse().map_err(|_| {
         Invalid::argument(format!(
@@ -253,14 +253,14 @@ fn usable(spec: &NetworkSpec, subnet: &IpNet) -> Result<(), Invalid> {
             &format!("its size must be between /{PREFIX_MIN} and /{smallest}")
         }
         _ if is_reserved => "these addresses are reserved",
-        IpNet::V6(_) if !spec.ipv6 => "it needs a network that is made with --ipv6",
+        IpNet::V6(_) if !spec.ipv6 => "the network must be created with --ipv6",
         IpNet::V4(_) if spec.no_ipv4 => "the network has no IPv4",
         _ => return Ok(()),
     };
     Err(Invalid::argument(format!("invalid subnet {subnet}: {why}")))
 }
 
-/// As given when that is plain, else quoted.
+/// Formats user input for an error message, quoting it unless it is short and printable.
 fn shown(text: &str) -> String {
     if text.len() <= 64 && text.bytes().all(|b| b.is_ascii_graphic()) {
         text.to_owned()

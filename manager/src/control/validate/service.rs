@@ -1,4 +1,4 @@
-//! What a user may ask of a service.
+//! Validates service specs.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -22,25 +22,24 @@ use super::{Invalid, PARTS_MAX, bounded, duration, load, text};
 use crate::scheduler::Spread;
 use crate::scheduler::constraint::Constraint;
 
-/// Most replicas of one service.
+/// Maximum number of replicas per service.
 const REPLICAS_MAX: u64 = 1_000_000;
-/// Most published ports of one service: a socket and a rule each, on every node. FTP servers want a thousand.
+/// Maximum number of published ports per service. Each costs a socket and a rule on every node; FTP
+/// servers need about a thousand.
 const PORTS_MAX: usize = 1024;
-/// Most networks of one service: one interface each.
+/// Maximum number of networks per service. Each costs an interface.
 const NETWORKS_MAX: usize = 64;
-/// What Swarm asks of a CPU limit or reservation: a thousandth of a core.
+/// Swarm's minimum CPU limit or reservation: a thousandth of a core.
 const NANO_CPUS_MIN: i64 = 1_000_000;
-/// What Swarm asks of a memory limit or reservation.
+/// Swarm's minimum memory limit or reservation, in bytes.
 const MEMORY_MIN: i64 = 4 << 20;
-/// What nodes ask of a memory limit: with less a process cannot even start.
+/// The nodes' minimum memory limit, in bytes. With less, a process cannot start.
 const MEMORY_LIMIT_MIN: i64 = 6 << 20;
 
-/// Checks a service's spec.
-///
-/// Whether its networks exist is not asked here.
+/// Validates a service spec. Does not check that its networks exist.
 ///
 /// # Errors
-/// The first part that is not accepted.
+/// Fails on the first invalid field.
 pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
     bounded("service", spec)?;
     let annotations = spec
@@ -67,7 +66,7 @@ pub fn service_spec(spec: &ServiceSpec) -> Result<(), Invalid> {
         .iter()
         .try_for_each(|policy| load::silence(policy, spec))?;
     if spec.is_job() && (spec.update.is_some() || spec.rollback.is_some()) {
-        // Docker's sentence.
+        // Docker's message.
         return Err(Invalid::argument(
             "UpdateConfig and RollbackConfig may not be specified for jobs",
         ));
@@ -90,7 +89,7 @@ fn mode(mode: Option<&ServiceMode>) -> Result<(), Invalid> {
     match count {
         0..=REPLICAS_MAX => Ok(()),
         _ => Err(Invalid::argument(format!(
-            "{count} {what} are more than {REPLICAS_MAX}"
+            "too many {what}: {count} is more than {REPLICAS_MAX}"
         ))),
     }
 }
@@ -98,7 +97,7 @@ fn mode(mode: Option<&ServiceMode>) -> Result<(), Invalid> {
 fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     if !spec.is_job() {
         return Err(Invalid::argument(
-            "only jobs have a schedule: give --mode replicated-job or --mode global-job, too",
+            "only jobs have a schedule: add --mode replicated-job or --mode global-job",
         ));
     }
     text::line("schedule", &schedule.cron)?;
@@ -106,9 +105,9 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     Overlap::try_from(schedule.overlap)
         .map_err(|_| Invalid::argument(format!("unknown overlap {}", schedule.overlap)))?;
     let timer = Timer::parse(schedule).map_err(Invalid::argument)?;
-    // What comes at all comes after this moment of 2023, too.
+    // A schedule that fires at all also fires after this fixed time in 2023.
     if timer.after(Duration::from_secs(1_700_000_000)).is_none() {
-        let message = format!("the schedule {} never comes", text::quoted(&schedule.cron));
+        let message = format!("the schedule {} never fires", text::quoted(&schedule.cron));
         return Err(Invalid::argument(message));
     }
     Ok(())
@@ -142,8 +141,8 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
     if let Some(policy) = &task.restart {
         restart_policy(policy)?;
     }
-    if let Some(wishes) = &task.placement {
-        placement(wishes)?;
+    if let Some(rules) = &task.placement {
+        placement(rules)?;
     }
     if let Some(options) = &task.host {
         host_options(options)?;
@@ -155,14 +154,14 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
     for (kind, count) in &task.generic_resources {
         text::line("generic resource", kind)?;
         if kind.is_empty() || *count == 0 {
-            let message = format!("invalid generic resource {kind}={count}: as in \"gpu=2\"");
+            let message = format!("invalid generic resource {kind}={count}: expected KIND=COUNT, as in \"gpu=2\"");
             return Err(Invalid::argument(message));
         }
     }
     attachments(&task.networks)
 }
 
-/// The container with its placeholders filled in, as nodes will do it.
+/// Expands the container's templates with sample values, as nodes will with real ones.
 fn filled_in<'a>(
     container: &'a ContainerSpec,
     service: &Annotations,
@@ -193,7 +192,7 @@ fn resource_requirements(requirements: &ResourceRequirements) -> Result<(), Inva
         && (1..MEMORY_LIMIT_MIN).contains(&limit)
     {
         return Err(Invalid::argument(format!(
-            "invalid memory limit {limit}: no node runs a process in less than 6MiB"
+            "invalid memory limit {limit}: must be at least 6MiB"
         )));
     }
     if requirements.pids_limit < 0 {
@@ -253,7 +252,8 @@ fn placement(placement: &Placement) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// An address belongs to one task at a time, so the tasks of its slot must come one after the other.
+/// Validates per-slot addresses. An address belongs to one task at a time, so the tasks of a slot
+/// must not overlap.
 fn slot_addresses(spec: &ServiceSpec, task: &TaskSpec) -> Result<(), Invalid> {
     let mode = spec.mode.and_then(|mode| mode.mode);
     let starts_first = spec
@@ -267,9 +267,9 @@ fn slot_addresses(spec: &ServiceSpec, task: &TaskSpec) -> Result<(), Invalid> {
         .flat_map(|network| network.slot_addresses())
     {
         let why = if address.parse::<IpAddr>().is_err() {
-            "it is no IP address"
+            "not an IP address"
         } else if !matches!(mode, None | Some(service_mode::Mode::Replicated(_))) {
-            "only the replicas of a replicated service have addresses of their own"
+            "only replicated services support per-slot addresses"
         } else if starts_first {
             "with start-first two tasks would have it at once: use the order stop-first"
         } else {
@@ -300,7 +300,7 @@ fn attachments(networks: &[NetworkAttachmentConfig]) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// One network of a task, or of a person's own container.
+/// Validates a network attachment of a task or standalone container.
 pub fn attachment(network: &NetworkAttachmentConfig) -> Result<(), Invalid> {
     if network.target.is_empty() {
         return Err(Invalid::argument("a network must be named"));
@@ -321,8 +321,8 @@ pub fn attachment(network: &NetworkAttachmentConfig) -> Result<(), Invalid> {
     text::labels("driver option", &network.driver_opts)
 }
 
-/// What is said for nothing, as with Docker: one sentence for each.
-pub fn without_effect(spec: &ServiceSpec) -> Vec<String> {
+/// Returns a warning for each option that is accepted but ignored, as in Docker.
+pub fn ignored_options(spec: &ServiceSpec) -> Vec<String> {
     let Some(task) = &spec.task else {
         return Vec::new();
     };
@@ -410,10 +410,10 @@ fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {
         published_address(port)?;
         if protocol == PortProtocol::Sctp {
             return Err(Invalid::unsupported(
-                "publishing sctp ports comes later; tcp and udp work now",
+                "publishing sctp ports is not supported: use tcp or udp",
             ));
         }
-        // At two addresses, it may lead to two ports inside.
+        // On different addresses, the same published port may map to different target ports.
         let address = port.address.as_str();
         let others = published
             .entry((port.published_port, port.protocol))
@@ -432,7 +432,7 @@ fn endpoint_spec(endpoint: &EndpointSpec) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Where the port is published: nothing, an address, or the label that has each node's address.
+/// Validates the published address: empty, an IP address, or a node label that holds the address.
 fn published_address(port: &PortConfig) -> Result<(), Invalid> {
     let address = port.address.as_str();
     let quoted = || text::quoted(address);
@@ -457,7 +457,7 @@ fn published_address(port: &PortConfig) -> Result<(), Invalid> {
             Ok(())
         }
         (Ok(IpAddr::V6(_)), _) => Err(Invalid::unsupported(format!(
-            "port {} cannot be published at {}: leave the address out for all of both families, or name an IPv4 address; with mode=ingress also a node's own IPv6 address",
+            "port {} cannot be published at {}: omit the address to publish on all IPv4 and IPv6 addresses, or give an IPv4 address; mode=ingress also accepts a node's own IPv6 address",
             port.published_port,
             quoted()
         ))),

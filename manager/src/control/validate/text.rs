@@ -1,4 +1,4 @@
-//! Names, labels and other short texts.
+//! Validates names, labels and other strings.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,15 @@ use super::Invalid;
 const NAME_MAX: usize = 63;
 /// Longest domain name.
 const DOMAIN_MAX: usize = 253;
-/// Most labels on one object.
+/// Maximum number of labels per object.
 const LABELS_MAX: usize = 1024;
 /// Longest key of a label or variable, in bytes.
 const KEY_MAX: usize = 256;
-/// Longest single text, in bytes: what the kernel takes as one argument.
+/// Maximum length of a string in bytes: the kernel's limit for one argument.
 const TEXT_MAX: usize = 128 << 10;
 
-/// An object's name: Swarm's rule, `^[a-zA-Z0-9](?:[-_]*[A-Za-z0-9]+)*$`, at most 63 characters.
+/// Validates an object name by Swarm's rule: `^[a-zA-Z0-9](?:[-_]*[A-Za-z0-9]+)*$`, at most 63
+/// characters.
 pub(super) fn name(name: &str) -> Result<(), Invalid> {
     if name.is_empty() {
         return Err(Invalid::argument("name must be provided"));
@@ -41,7 +42,7 @@ fn is_dns_label(text: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
 }
 
-/// A name with dots: a host, an alias or a search domain.
+/// Validates a dotted DNS name: a host, an alias or a search domain.
 pub(super) fn domain(what: &str, text: &str) -> Result<(), Invalid> {
     let well_formed = text.len() <= DOMAIN_MAX
         && text
@@ -57,7 +58,7 @@ pub(super) fn domain(what: &str, text: &str) -> Result<(), Invalid> {
     }
 }
 
-/// Labels: bounded in number and size, keys without spaces or control characters.
+/// Validates the number and size of labels. Keys must have no spaces or control characters.
 pub(super) fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
     count(what, labels.len(), LABELS_MAX)?;
     for (key, value) in labels {
@@ -75,7 +76,7 @@ pub(super) fn labels(what: &str, labels: &BTreeMap<String, String>) -> Result<()
     Ok(())
 }
 
-/// `KEY=value`, or `KEY`.
+/// Validates an environment variable: `KEY=value` or `KEY`.
 pub(super) fn variable(text: &str) -> Result<(), Invalid> {
     let key = text.split_once('=').map_or(text, |(key, _)| key);
     if key.is_empty() || key.len() > KEY_MAX || key.chars().any(|c| c.is_control()) {
@@ -87,7 +88,7 @@ pub(super) fn variable(text: &str) -> Result<(), Invalid> {
     short("environment variable", text)
 }
 
-/// A text that fits and can be passed to the kernel.
+/// Checks that the string can be passed to the kernel: bounded in size, without NUL bytes.
 pub(super) fn short(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > TEXT_MAX {
         return Err(Invalid::argument(format!(
@@ -104,7 +105,7 @@ pub(super) fn short(what: &str, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// One line of at most 256 bytes, for a file that is read by lines or a lookup.
+/// Checks that the string is one line of at most 256 bytes, fit for a line-based file or a lookup.
 pub(super) fn line(what: &str, text: &str) -> Result<(), Invalid> {
     if text.len() > KEY_MAX || text.chars().any(char::is_control) {
         return Err(Invalid::argument(format!(
@@ -115,17 +116,17 @@ pub(super) fn line(what: &str, text: &str) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// At most `limit` of something.
+/// Checks that `number` is at most `limit`.
 pub(super) fn count(what: &str, number: usize, limit: usize) -> Result<(), Invalid> {
     if number > limit {
         return Err(Invalid::argument(format!(
-            "{number} values of {what} are more than {limit}"
+            "{what} has {number} values, more than {limit}"
         )));
     }
     Ok(())
 }
 
-/// The text in quotes, escaped, and cut where it would make a message unreadable.
+/// Quotes and escapes user input for an error message, truncated to 80 characters.
 pub(super) fn quoted(text: &str) -> String {
     const SHOWN: usize = 80;
     match text.char_indices().nth(SHOWN) {

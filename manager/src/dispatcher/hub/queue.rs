@@ -1,46 +1,46 @@
-//! Whose turn it is to be given an update.
+//! The order in which sessions receive their updates.
 
 use std::collections::VecDeque;
 
 use swarm_proto::NodeId;
 use tokio::time::Instant;
 
-/// However many nodes' own tasks change, each so-many-th turn is of one that waits for its networks alone.
+/// Every n-th update goes to a node with only table changes, so that such nodes do not starve.
 pub(super) const TABLES_EVERY: usize = 4;
 
-/// Who waits for a turn.
+/// The nodes that wait for an update.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
-    /// Nodes whose own tasks have changed, which go first,
+pub(super) struct UpdateQueue {
+    /// Nodes whose own tasks changed. They go first.
     pub(super) own: VecDeque<NodeId>,
-    /// and those of whose networks something has. One that was given everything meanwhile may still be here.
+    /// Nodes whose network tables changed. May contain nodes that have since been served.
     pub(super) tables: VecDeque<NodeId>,
     pub(super) turns: usize,
 }
 
-/// What a node waits for a turn with.
+/// The kind of change that a node is queued for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum ChangeKind {
     Own,
     Tables,
 }
 
-/// In which queues a node is: once in each at most.
+/// The queues that a node is in. It is in each at most once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Queued {
     pub(super) own: bool,
     pub(super) tables: bool,
 }
 
-impl Turns {
-    /// The node waits for a turn with this, if it does not already.
-    pub(super) fn push(&mut self, node_id: &NodeId, queued: &mut Queued, what: What) {
-        match what {
-            What::Own if !queued.own => {
+impl UpdateQueue {
+    /// Queues the node, unless it is already queued for this kind of change.
+    pub(super) fn push(&mut self, node_id: &NodeId, queued: &mut Queued, kind: ChangeKind) {
+        match kind {
+            ChangeKind::Own if !queued.own => {
                 queued.own = true;
                 self.own.push_back(node_id.clone());
             }
-            What::Tables if !queued.own && !queued.tables => {
+            ChangeKind::Tables if !queued.own && !queued.tables => {
                 queued.tables = true;
                 self.tables.push_back(node_id.clone());
             }
@@ -48,11 +48,11 @@ impl Turns {
         }
     }
 
-    /// Whose turn it is.
-    pub(super) fn pop(&mut self) -> Option<(NodeId, What)> {
+    /// Takes the next node to serve.
+    pub(super) fn pop(&mut self) -> Option<(NodeId, ChangeKind)> {
         self.turns += 1;
-        let own = |due: &mut Self| Some((due.own.pop_front()?, What::Own));
-        let tables = |due: &mut Self| Some((due.tables.pop_front()?, What::Tables));
+        let own = |due: &mut Self| Some((due.own.pop_front()?, ChangeKind::Own));
+        let tables = |due: &mut Self| Some((due.tables.pop_front()?, ChangeKind::Tables));
         match self.turns % TABLES_EVERY {
             0 => tables(self).or_else(|| own(self)),
             _ => own(self).or_else(|| tables(self)),
@@ -65,20 +65,20 @@ impl Turns {
 }
 
 impl Queued {
-    pub(super) fn popped(&mut self, what: What) {
-        match what {
-            What::Own => self.own = false,
-            What::Tables => self.tables = false,
+    pub(super) fn popped(&mut self, kind: ChangeKind) {
+        match kind {
+            ChangeKind::Own => self.own = false,
+            ChangeKind::Tables => self.tables = false,
         }
     }
 }
 
-/// Whether sessions wait for their turn.
+/// The time at which the hub can serve more sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NextTurn {
-    Nobody,
-    /// They can have it.
-    Next,
-    /// They can have it when others have acknowledged, or at this time.
+pub(super) enum NextPass {
+    Idle,
+    /// Immediately.
+    Now,
+    /// When an acknowledgement frees space in the window, or at this time at the latest.
     Until(Instant),
 }

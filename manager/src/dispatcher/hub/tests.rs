@@ -3,19 +3,19 @@ use std::collections::BTreeMap;
 use swarm_proto::v1::{ObjectKind, TaskState, TaskStatus};
 use swarm_store::testing::{LocalConsensus, create, node, remove, service, task, update};
 
-use super::window::{PLACE, WINDOW};
+use super::window::{UPDATE_OVERHEAD, WINDOW};
 use super::*;
 use crate::timing::UPDATE_MAX;
 
 struct Running {
     consensus: Arc<LocalConsensus>,
     hub: Hub,
-    hearing: watch::Sender<Hearing>,
+    leader_contact: watch::Sender<LeaderContact>,
     cancel: CancellationToken,
     run: tokio::task::JoinHandle<()>,
 }
 
-/// A hub over a cluster of one node "w1" with a service "s".
+/// Starts a hub for a cluster with one node "w1" and one service "s".
 fn running() -> Running {
     let consensus = LocalConsensus::new();
     let made = [
@@ -24,12 +24,12 @@ fn running() -> Running {
     ];
     consensus.write(made).expect("valid");
     let cancel = CancellationToken::new();
-    let (hearing, heard) = watch::channel(Hearing::Heard);
-    let (hub, run) = hub(consensus.clone(), heard, cancel.clone());
+    let (leader_contact, contact) = watch::channel(LeaderContact::Connected);
+    let (hub, run) = hub(consensus.clone(), contact, cancel.clone());
     Running {
         consensus,
         hub,
-        hearing,
+        leader_contact,
         cancel,
         run: tokio::spawn(run),
     }
@@ -45,19 +45,19 @@ fn assigned(id: &str, node: &str) -> swarm_proto::v1::Task {
     made
 }
 
-/// A session, as its connection has it.
+/// The connection's side of a session.
 struct Session {
     node: NodeId,
     id: SessionId,
     held: Registered,
 }
 
-/// An update of assignments, for comparing.
+/// A summary of an assignments update.
 #[derive(Debug)]
 struct Sent {
     applies_to: Option<u64>,
     results_in: u64,
-    /// How many changes of the node's own.
+    /// The number of changes for this node only.
     own: usize,
 }
 
@@ -96,7 +96,7 @@ impl Running {
         Session { node, id, held }
     }
 
-    /// A session that has sent its complete set.
+    /// Opens a session that has sent its complete set.
     async fn opened(&self) -> Session {
         let mut session = self.open().await;
         assert_eq!(session.assignments().await.applies_to, None);
@@ -104,7 +104,7 @@ impl Running {
         session
     }
 
-    /// So many, of nodes "n0", "n1"…, each of which has its complete set.
+    /// Opens sessions for the nodes "n0", "n1"…, each with its complete set acknowledged.
     async fn many(&self, count: usize) -> Vec<Session> {
         let mut sessions = Vec::new();
         for number in 0..count {
@@ -127,7 +127,7 @@ impl Running {
         self.hub.settled(node, id).await;
     }
 
-    /// Returns when the hub has taken in all that has happened.
+    /// Waits until the hub has processed all changes.
     async fn settled(&self) {
         loop {
             let other = self.hub.open("w2".into(), SessionId::random()).await;
@@ -136,7 +136,7 @@ impl Running {
             let update = other.updates.recv().await;
             let newest = self.consensus.store().state().index();
             if matches!(update, Some(Update::Assignments { results_in, .. }) if results_in == newest)
-                && informed == (*self.hearing.borrow() == Hearing::Unheard)
+                && informed == (*self.leader_contact.borrow() == LeaderContact::Lost)
             {
                 return;
             }
@@ -155,16 +155,16 @@ impl Running {
 }
 
 #[tokio::test]
-async fn sessions_are_told_when_no_leader_hears_their_manager() {
+async fn sessions_are_notified_when_leader_contact_changes() {
     let running = running();
     let mut session = running.opened().await;
     assert!(!session.held.info.as_ref().expect("new").leaderless);
-    for (hearing, leaderless) in [
-        (Hearing::Doubtful, true),
-        (Hearing::Heard, false),
-        (Hearing::Unheard, true),
+    for (leader_contact, leaderless) in [
+        (LeaderContact::Uncertain, true),
+        (LeaderContact::Connected, false),
+        (LeaderContact::Lost, true),
     ] {
-        running.hearing.send_replace(hearing);
+        running.leader_contact.send_replace(leader_contact);
         match session.update().await {
             Update::Info(info) => assert_eq!(info.leaderless, leaderless),
             other => panic!("{other:?}"),
@@ -176,28 +176,28 @@ async fn sessions_are_told_when_no_leader_hears_their_manager() {
 }
 
 #[tokio::test]
-async fn few_sessions_are_told_while_it_is_doubtful_that_a_leader_hears_their_manager() {
+async fn only_a_few_sessions_are_notified_while_leader_contact_is_uncertain() {
     let running = running();
-    let mut sessions = running.many(DOUBTFUL + 20).await;
-    let told = |sessions: &mut Vec<Session>| {
-        let told = sessions
+    let mut sessions = running.many(UNCERTAIN_SESSIONS + 20).await;
+    let notified = |sessions: &mut Vec<Session>| {
+        let notified = sessions
             .iter_mut()
             .map(|session| session.held.updates.try_recv());
-        let told = told.map(|update| matches!(update, Ok(Update::Info(_))));
-        told.map(usize::from).sum::<usize>()
+        let notified = notified.map(|update| matches!(update, Ok(Update::Info(_))));
+        notified.map(usize::from).sum::<usize>()
     };
-    for (hearing, expected) in [
-        (Hearing::Doubtful, DOUBTFUL),
-        (Hearing::Unheard, 20),
-        (Hearing::Heard, DOUBTFUL + 20),
+    for (leader_contact, expected) in [
+        (LeaderContact::Uncertain, UNCERTAIN_SESSIONS),
+        (LeaderContact::Lost, 20),
+        (LeaderContact::Connected, UNCERTAIN_SESSIONS + 20),
     ] {
-        running.hearing.send_replace(hearing);
+        running.leader_contact.send_replace(leader_contact);
         let mut seen = 0;
         while seen < expected {
             tokio::task::yield_now().await;
-            seen += told(&mut sessions);
+            seen += notified(&mut sessions);
         }
-        assert_eq!((seen, told(&mut sessions)), (expected, 0));
+        assert_eq!((seen, notified(&mut sessions)), (expected, 0));
         for session in &sessions {
             running.ready(session).await;
         }
@@ -206,18 +206,18 @@ async fn few_sessions_are_told_while_it_is_doubtful_that_a_leader_hears_their_ma
 }
 
 #[tokio::test]
-async fn what_happens_while_a_session_is_not_ready_comes_to_one_update() {
+async fn changes_are_merged_into_one_update_while_a_session_is_busy() {
     let running = running();
     let mut slow = running.open().await;
     let first = slow.assignments().await;
     assert_eq!(first.applies_to, None);
-    // Others are told in the meantime; this one still sends its first update.
+    // These changes arrive while the session is still sending its first update.
     let mut index = 0;
     for number in 0..100 {
         index = running.assign(&format!("t{number}"));
         tokio::task::yield_now().await;
     }
-    running.hearing.send_replace(Hearing::Unheard);
+    running.leader_contact.send_replace(LeaderContact::Lost);
     running.settled().await;
     assert!(slow.held.updates.try_recv().is_err());
     running.ready(&slow).await;
@@ -231,7 +231,7 @@ async fn what_happens_while_a_session_is_not_ready_comes_to_one_update() {
     let rest = slow.assignments().await;
     assert_eq!(rest.applies_to, Some(first.results_in));
     assert_eq!((rest.results_in, rest.own), (index, 100));
-    // What came and went is nothing to it.
+    // A task that was created and removed in the meantime is not sent.
     let gone = running.assign("gone");
     running.settled().await;
     let removed = remove(ObjectKind::Task, "gone");
@@ -246,16 +246,16 @@ async fn what_happens_while_a_session_is_not_ready_comes_to_one_update() {
     running.stop().await;
 }
 
-/// Whether the session has got an update of assignments.
+/// Whether the session has received an assignments update.
 fn served(session: &mut Session) -> bool {
     let update = session.held.updates.try_recv();
     matches!(update, Ok(Update::Assignments { .. }))
 }
 
 #[tokio::test(start_paused = true)]
-async fn so_much_is_on_its_way_as_fits_until_it_is_acknowledged_or_overdue() {
+async fn the_window_limits_updates_until_they_are_acknowledged_or_expire() {
     let running = running();
-    let mut sessions = running.many(WINDOW / PLACE + 200).await;
+    let mut sessions = running.many(WINDOW / UPDATE_OVERHEAD + 200).await;
     let began = Instant::now();
     let tasks = sessions.iter().map(|session| {
         let task = assigned(&format!("t-{}", session.node), &session.node);
@@ -265,7 +265,7 @@ async fn so_much_is_on_its_way_as_fits_until_it_is_acknowledged_or_overdue() {
     let mut served_at = BTreeMap::new();
     let mut rounds = Vec::new();
     while served_at.len() < sessions.len() {
-        // All that can be sent now is sent before time goes on.
+        // The paused clock advances only after everything that can be sent has been sent.
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         let mut round = Vec::new();
         for (number, session) in sessions.iter_mut().enumerate() {
@@ -274,7 +274,7 @@ async fn so_much_is_on_its_way_as_fits_until_it_is_acknowledged_or_overdue() {
                 round.push(number);
             }
         }
-        // The first ten acknowledge. The others do not; it is their agents' business.
+        // Only the first ten agents acknowledge.
         if rounds.is_empty() {
             for number in &round[..10] {
                 running.settle(&sessions[*number]).await;
@@ -287,8 +287,8 @@ async fn so_much_is_on_its_way_as_fits_until_it_is_acknowledged_or_overdue() {
     let [(first, at_once), (second, settled), (third, overdue)] = rounds[..] else {
         panic!("{rounds:?}");
     };
-    // An update has some bytes itself.
-    assert!((WINDOW / PLACE - 20..=WINDOW / PLACE).contains(&first));
+    // Each update adds its own bytes to the fixed overhead.
+    assert!((WINDOW / UPDATE_OVERHEAD - 20..=WINDOW / UPDATE_OVERHEAD).contains(&first));
     assert!(at_once < UPDATE_MAX / 10, "{rounds:?}");
     assert_eq!(second, 10);
     assert!(settled < UPDATE_MAX / 10, "{rounds:?}");
@@ -299,40 +299,40 @@ async fn so_much_is_on_its_way_as_fits_until_it_is_acknowledged_or_overdue() {
 }
 
 #[test]
-fn those_whose_own_tasks_have_changed_go_first_and_others_have_their_turn() {
-    let mut due = Turns::default();
-    let push = |due: &mut Turns, id: &str, what: &[What]| {
+fn nodes_with_changed_tasks_go_first_without_starving_the_others() {
+    let mut due = UpdateQueue::default();
+    let push = |due: &mut UpdateQueue, id: &str, kind: &[ChangeKind]| {
         let mut queued = Queued::default();
-        for what in what {
-            due.push(&id.into(), &mut queued, *what);
+        for kind in kind {
+            due.push(&id.into(), &mut queued, *kind);
         }
     };
-    let order = |due: &mut Turns| {
+    let order = |due: &mut UpdateQueue| {
         let order = std::iter::from_fn(|| Some(due.pop()?.0.to_string()));
         order.collect::<Vec<_>>().concat()
     };
-    push(&mut due, "a", &[What::Tables, What::Tables]);
-    // It moves up when it has a task to be told of, too.
+    push(&mut due, "a", &[ChangeKind::Tables, ChangeKind::Tables]);
+    // A node moves to the priority queue when one of its own tasks changes.
     push(
         &mut due,
         "b",
-        &[What::Tables, What::Own, What::Own, What::Tables],
+        &[ChangeKind::Tables, ChangeKind::Own, ChangeKind::Own, ChangeKind::Tables],
     );
-    push(&mut due, "c", &[What::Own, What::Tables]);
+    push(&mut due, "c", &[ChangeKind::Own, ChangeKind::Tables]);
     assert_eq!(order(&mut due), "bcab");
     assert!(due.is_empty());
-    let mut due = Turns::default();
+    let mut due = UpdateQueue::default();
     for id in ["1", "2", "3", "4", "5", "6", "7"] {
-        push(&mut due, id, &[What::Own]);
+        push(&mut due, id, &[ChangeKind::Own]);
     }
     for id in ["x", "y", "z"] {
-        push(&mut due, id, &[What::Tables]);
+        push(&mut due, id, &[ChangeKind::Tables]);
     }
     assert_eq!(order(&mut due), "123x456y7z");
 }
 
 #[tokio::test]
-async fn after_a_snapshot_was_installed_sessions_go_on_with_what_it_changes() {
+async fn sessions_get_an_incremental_update_after_a_snapshot_is_installed() {
     let running = running();
     let mut session = running.opened().await;
     let mut ahead = State::clone(&running.consensus.store().state());
@@ -352,11 +352,11 @@ async fn after_a_snapshot_was_installed_sessions_go_on_with_what_it_changes() {
 }
 
 #[tokio::test]
-async fn a_hub_that_has_fallen_behind_goes_on_without_starting_a_session_again() {
+async fn a_lagging_hub_catches_up_without_restarting_sessions() {
     let running = running();
     let mut session = running.opened().await;
     let first = running.consensus.store().state().index();
-    // The hub does not run meanwhile. More than the store remembers:
+    // While the hub is not running, write more changes than the store's history holds.
     let mut made = 0;
     while running.consensus.store().watch_from(first).is_ok() {
         let some = (made..made + 2000).map(|number| {
@@ -374,7 +374,7 @@ async fn a_hub_that_has_fallen_behind_goes_on_without_starting_a_session_again()
 }
 
 #[tokio::test]
-async fn what_does_not_concern_a_node_is_not_sent_to_it() {
+async fn unrelated_changes_are_not_sent_to_a_node() {
     let running = running();
     let mut session = running.opened().await;
     let store = running.consensus.store();

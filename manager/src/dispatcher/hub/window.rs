@@ -1,4 +1,4 @@
-//! What is on its way to sessions, all together.
+//! Flow control: limits the bytes in flight to all sessions together.
 
 use std::collections::VecDeque;
 
@@ -7,73 +7,73 @@ use tokio::time::Instant;
 
 use crate::timing::UPDATE_MAX;
 
-/// What is on its way to sessions at once, in bytes. Ten thousand agents beside three managers on two cores take some
-/// 100 MB a second, so that heartbeats and requests wait behind it for a few tenths of a second at most.
+/// Maximum bytes in flight. Ten thousand agents and three managers on two cores move about 100
+/// MB/s, so heartbeats and requests wait at most a few tenths of a second behind a full window.
 pub(super) const WINDOW: usize = 8 << 20;
 
-/// What an update takes of it beside its own bytes: it costs 150 µs of processor time from here to its acknowledgement,
-/// however small it is.
-pub(super) const PLACE: usize = 16 << 10;
+/// Bytes charged per update on top of its size. Even the smallest update costs 150 µs of CPU time
+/// until it is acknowledged.
+pub(super) const UPDATE_OVERHEAD: usize = 16 << 10;
 
-/// What is on its way to sessions and not acknowledged: so many bytes, each update for a bounded time.
+/// The unacknowledged updates of all sessions. Each counts for at most [`UPDATE_MAX`].
 #[derive(Debug, Default)]
 pub(super) struct Window {
-    /// Places that were given, by time. Those that were given back are among them.
-    pub(super) given: VecDeque<(Instant, NodeId, u64)>,
-    /// In bytes.
-    pub(super) taken: usize,
+    /// All reservations in time order, including those already released.
+    pub(super) reservations: VecDeque<(Instant, NodeId, u64)>,
+    /// The reserved bytes.
+    pub(super) reserved: usize,
     pub(super) last: u64,
 }
 
-/// A session's place in the window.
+/// A session's share of the window.
 #[derive(Debug)]
-pub(super) struct WindowPlace {
+pub(super) struct Reservation {
     pub(super) number: u64,
     pub(super) bytes: usize,
 }
 
 impl Window {
     pub(super) fn is_full(&self) -> bool {
-        self.taken >= WINDOW
+        self.reserved >= WINDOW
     }
 
-    /// A place for the node from now on. It gives back the one that it had.
-    pub(super) fn give(
+    /// Reserves space for an update to the node, releasing its previous reservation.
+    pub(super) fn reserve(
         &mut self,
         node_id: &NodeId,
-        place: &mut Option<WindowPlace>,
+        reservation: &mut Option<Reservation>,
         bytes: usize,
         now: Instant,
     ) {
-        self.take_back(place);
-        let bytes = bytes + PLACE;
-        self.taken += bytes;
+        self.release_reservation(reservation);
+        let bytes = bytes + UPDATE_OVERHEAD;
+        self.reserved += bytes;
         self.last += 1;
-        *place = Some(WindowPlace {
+        *reservation = Some(Reservation {
             number: self.last,
             bytes,
         });
-        self.given.push_back((now, node_id.clone(), self.last));
+        self.reservations.push_back((now, node_id.clone(), self.last));
     }
 
-    pub(super) fn take_back(&mut self, place: &mut Option<WindowPlace>) {
-        if let Some(place) = place.take() {
-            self.taken -= place.bytes;
+    pub(super) fn release_reservation(&mut self, reservation: &mut Option<Reservation>) {
+        if let Some(reservation) = reservation.take() {
+            self.reserved -= reservation.bytes;
         }
     }
 
-    /// The next place that was given too long ago, whether or not it was given back.
+    /// Pops the next expired reservation, which may already have been released.
     pub(super) fn overdue(&mut self, now: Instant) -> Option<(NodeId, u64)> {
-        let (given, ..) = self.given.front()?;
-        if now < *given + UPDATE_MAX {
+        let (reserved_at, ..) = self.reservations.front()?;
+        if now < *reserved_at + UPDATE_MAX {
             return None;
         }
-        let (_, node_id, place) = self.given.pop_front()?;
-        Some((node_id, place))
+        let (_, node_id, number) = self.reservations.pop_front()?;
+        Some((node_id, number))
     }
 
-    /// When the next place will have been given too long ago.
+    /// Returns when the oldest reservation expires.
     pub(super) fn next(&self) -> Option<Instant> {
-        self.given.front().map(|(given, ..)| *given + UPDATE_MAX)
+        self.reservations.front().map(|(reserved_at, ..)| *reserved_at + UPDATE_MAX)
     }
 }

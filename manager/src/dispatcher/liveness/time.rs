@@ -1,4 +1,4 @@
-//! The clock that silence is measured with, and how much of it counts.
+//! The clock and the timeouts for node heartbeats.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use swarm_proto::museum::{self, Bug};
 use swarm_store::State;
 
 use crate::clock::span;
-use crate::timing::REGISTERED;
+use crate::timing::REGISTRATION_TIME;
 
-/// The period in which agents are to be heard.
+/// Returns the cluster's heartbeat period.
 #[must_use]
 pub fn heartbeat_period(state: &State) -> Duration {
     let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
@@ -19,11 +19,11 @@ pub fn heartbeat_period(state: &State) -> Duration {
         spec.and_then(|spec| spec.heartbeat_period.as_ref()),
         HEARTBEAT,
     );
-    // A shorter one is noise; nobody waits an hour to see a node die.
+    // A shorter period only causes false alarms, and a longer one detects failures too late.
     period.clamp(Duration::from_millis(50), Duration::from_secs(3600))
 }
 
-/// What silence is measured with.
+/// Returns the time by which heartbeats are measured.
 pub(super) fn now() -> Instant {
     match Bug::LeaseByWallClock.is_back() {
         true => museum::by_wall_clock(),
@@ -31,15 +31,15 @@ pub(super) fn now() -> Instant {
     }
 }
 
-/// How long a silent node counts as alive.
+/// Returns how long a node counts as alive without a heartbeat.
 #[must_use]
 pub fn grace(period: Duration) -> Duration {
     period * HEARTBEATS_MISSED
 }
 
-/// How much longer one does whose manager has gone silent with it: until its agent has noticed and is
-/// heard by another manager. What that manager heard last may be a period old when it was reported.
-pub(super) fn elsewhere(period: Duration) -> Duration {
+/// Returns the extra grace for a node whose manager is also unreachable: enough for its agent to
+/// notice and register elsewhere. The last reported heartbeat may already have been a period old.
+pub(super) fn failover_grace(period: Duration) -> Duration {
     let noticed = SESSION_PROBE_INTERVAL + SESSION_PROBE_TIMEOUT;
-    (noticed + REGISTERED).saturating_sub(grace(period) - period)
+    (noticed + REGISTRATION_TIME).saturating_sub(grace(period) - period)
 }

@@ -1,4 +1,4 @@
-//! The leader's judgement: who has been silent for too long.
+//! Decides on the leader which nodes have missed their heartbeats for too long.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -8,49 +8,50 @@ use swarm_proto::defaults::{AWAITED, SESSION_BACKOFF_MAX};
 use swarm_proto::v1::{Node, NodeObservation, NodeState, NodeStatus};
 use swarm_store::State;
 
-use super::standing::DOUBTFUL_AFTER;
-use super::time::{elsewhere, grace, heartbeat_period};
+use super::leader_contact::UNCERTAIN_AFTER;
+use super::time::{failover_grace, grace, heartbeat_period};
 use crate::timing::{AWAITED_MAX, PERIOD_CHANGE_MAX};
 
-/// So many of the nodes that fall silent together are Down at once. More are rather a cluster that hears nobody, and
-/// moving all their tasks would keep it from hearing them.
-pub(super) const AT_ONCE: u32 = 50;
-/// The others follow: so many each second,
+/// Number of nodes that may be marked Down in one burst. A larger burst suggests overloaded
+/// managers, and rescheduling all the nodes' tasks would make that worse.
+pub(super) const DOWN_BURST: u32 = 50;
+/// Minimum rate, in nodes per second, at which the rest are marked Down.
 pub(super) const DOWN_PER_SECOND: u32 = 10;
-/// or the cluster's nodes divided by this, if that is more.
+/// The cluster size divided by this is the rate instead, if that is higher.
 pub(super) const DOWN_PART_PER_SECOND: u32 = 200;
-/// What a node is told in its status when nobody hears it.
-pub(super) const SILENT: &str = "heartbeat failure";
+/// The status message of a node that missed its heartbeats.
+pub(super) const HEARTBEAT_FAILURE: &str = "heartbeat failure";
 
-/// What it is told when it has said goodbye.
+/// The status message of a node that left.
 pub(super) const LEFT: &str = "left";
 
-/// When each node was last heard. Decides who is up and who is down.
+/// The last heartbeat of each node. Decides which nodes are up and which are down.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    nodes: HashMap<NodeId, NodeHeard>,
-    /// When each manager has reported last, or was first looked for.
+    nodes: HashMap<NodeId, LastHeartbeat>,
+    /// When each manager last reported, or was first seen in the state.
     managers: BTreeMap<NodeId, Instant>,
-    /// When the leader meant to look again, at the latest.
+    /// When the next pass was due.
     due: Option<Instant>,
-    /// What the nodes that are there when this leader begins are given beyond a grace period.
+    /// Extra grace for the nodes that exist when this leader's term begins.
     extra: Duration,
-    doubt: Doubt,
-    /// The heartbeat period that nodes are held to.
+    limiter: DownLimiter,
+    /// The heartbeat period in force.
     period: Duration,
     /// When a shorter period takes effect.
     shortened_at: Option<Instant>,
 }
 
-/// How many of those that fall silent are Down so far. Many at once have some time more each to be heard.
+/// Limits the rate at which nodes are marked Down, which gives the others more time to recover.
 #[derive(Debug, Default)]
-pub(super) struct Doubt {
-    /// When those that were Down would have been spread evenly.
+pub(super) struct DownLimiter {
+    /// When the nodes admitted so far would all have been marked Down at the steady rate.
     pub(super) until: Option<Instant>,
 }
 
-impl Doubt {
-    /// How many of `silent`, in a cluster of `nodes`, are Down now; and when the next may be, if that is not all.
+impl DownLimiter {
+    /// Returns how many of the `silent` nodes may be marked Down now, in a cluster of `nodes`. If
+    /// that is not all, also returns when the next one may be.
     pub(super) fn admit(
         &mut self,
         silent: usize,
@@ -60,7 +61,7 @@ impl Doubt {
         let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
         let silent = u32::try_from(silent).unwrap_or(u32::MAX);
         let each = Duration::from_secs(1) / DOWN_PER_SECOND.max(nodes / DOWN_PART_PER_SECOND);
-        let ahead = each * AT_ONCE;
+        let ahead = each * DOWN_BURST;
         let from = self.until.unwrap_or(now).max(now);
         let free = (now + ahead).saturating_duration_since(from);
         let free = u32::try_from(free.as_nanos() / each.as_nanos()).unwrap_or(u32::MAX);
@@ -74,10 +75,10 @@ impl Doubt {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct NodeHeard {
-    /// Last heard, or first looked for.
+pub(super) struct LastHeartbeat {
+    /// The time of the last heartbeat, or when the node was first seen in the state.
     pub(super) at: Instant,
-    /// The manager that has heard it last.
+    /// The manager that received the last heartbeat.
     pub(super) by: Option<NodeId>,
     pub(super) seen: Seen,
     pub(super) revision: u64,
@@ -85,29 +86,29 @@ pub(super) struct NodeHeard {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Seen {
-    /// Not since this leader began: what is stored holds until the grace is over.
+    /// No heartbeat in this term: the stored state holds until the grace period ends.
     NotYet,
-    Heard,
+    Alive,
     Left,
 }
 
-/// What is to be written, and when to look again.
+/// The node state changes to write, and the time of the next pass.
 #[derive(Debug, Default, PartialEq)]
-pub struct Findings {
+pub struct Verdict {
     /// Nodes whose state must change.
     pub observations: Vec<NodeObservation>,
-    /// When the next node would be silent for too long.
+    /// When the next node would time out.
     pub next: Option<Instant>,
-    /// Nodes that are, and are not Down yet because so many are.
-    pub doubted: usize,
+    /// The number of timed-out nodes that the rate limit keeps from being marked Down.
+    pub deferred: usize,
 }
 
 impl Tracker {
-    /// Of a leader before which there was none for `leaderless`; `None` if that is not known, as
-    /// when all managers were started again.
+    /// Creates the tracker of a new leader. `leaderless` is how long there was no leader; `None` if
+    /// that is unknown, as after a restart of all managers.
     #[must_use]
     pub fn after(leaderless: Option<Duration>, grace: Duration) -> Self {
-        // Agents that have lost their sessions meanwhile may be waiting before they try again.
+        // Agents that lost their sessions meanwhile may be in reconnect backoff.
         let found_soon = leaderless.is_some_and(|gap| gap <= grace);
         Self {
             extra: match found_soon {
@@ -118,28 +119,28 @@ impl Tracker {
         }
     }
 
-    /// A manager has reported.
+    /// Records a report from a manager.
     pub fn reported(&mut self, manager: NodeId, now: Instant) {
         self.managers.insert(manager, now);
     }
 
-    /// The manager `by` has heard the node. Returns whether that is news: it was not
-    /// heard before, or had left.
-    pub fn heard(&mut self, node: NodeId, revision: u64, by: &NodeId, now: Instant) -> bool {
-        let known = NodeHeard {
+    /// Records a heartbeat that the manager `by` received. Returns whether the node was not
+    /// considered alive before.
+    pub fn heartbeat(&mut self, node: NodeId, revision: u64, by: &NodeId, now: Instant) -> bool {
+        let known = LastHeartbeat {
             at: now,
             by: Some(by.clone()),
-            seen: Seen::Heard,
+            seen: Seen::Alive,
             revision,
         };
         let before = self.nodes.insert(node, known);
-        before.is_none_or(|before| before.seen != Seen::Heard)
+        before.is_none_or(|before| before.seen != Seen::Alive)
     }
 
-    /// The node has said goodbye.
+    /// Records that the node has left.
     pub fn left(&mut self, node: NodeId, now: Instant) {
         let revision = self.revision(&node);
-        let known = NodeHeard {
+        let known = LastHeartbeat {
             at: now,
             by: None,
             seen: Seen::Left,
@@ -148,45 +149,45 @@ impl Tracker {
         self.nodes.insert(node, known);
     }
 
-    /// The newest revision that the node is known to have applied; 0 if none.
+    /// Returns the newest revision that the node is known to have applied, or 0.
     #[must_use]
     pub fn revision(&self, node: &str) -> u64 {
         self.nodes.get(node).map_or(0, |known| known.revision)
     }
 
-    /// Compares what was heard with what is stored. A node that is looked for
-    /// the first time has a whole grace period from now on.
-    pub fn judge(&mut self, state: &State, now: Instant) -> Findings {
+    /// Compares the heartbeats with the stored node states. A node that is seen for the first time
+    /// gets a full grace period.
+    pub fn evaluate(&mut self, state: &State, now: Instant) -> Verdict {
         let period = self.period_in_force(heartbeat_period(state), now);
         let grace = grace(period);
-        // When the leader itself did not run for a while, nor did whoever takes in
-        // the reports: that was nobody's silence, and all get a grace period again.
+        // If this pass is late, the leader was stalled and could not receive reports either. That
+        // is not the nodes' fault, so all get a new grace period.
         let late = self.due.and_then(|due| now.checked_duration_since(due));
         if late.is_some_and(|late| late > period) {
             self.nodes.values_mut().for_each(|known| known.at = now);
             self.managers.values_mut().for_each(|at| *at = now);
         }
         self.nodes.retain(|id, _| state.node(id).is_some());
-        let silent = self.silent_managers(state, period, now);
-        let mut verdict = Findings {
+        let silent = self.unreachable_managers(state, period, now);
+        let mut verdict = Verdict {
             next: self.shortened_at,
-            ..Findings::default()
+            ..Verdict::default()
         };
         let extra = std::mem::take(&mut self.extra);
-        let mut falling_silent = Vec::new();
+        let mut timed_out = Vec::new();
         for node in state.nodes() {
             if !self.nodes.contains_key(node.id.as_str()) {
                 let awaited = node
                     .status
                     .as_ref()
                     .is_some_and(|status| status.message == AWAITED);
-                let unheard = NodeHeard {
+                let initial = LastHeartbeat {
                     at: now + if awaited { AWAITED_MAX } else { extra },
                     by: None,
                     seen: Seen::NotYet,
                     revision: 0,
                 };
-                self.nodes.insert(NodeId::from(&node.id), unheard);
+                self.nodes.insert(NodeId::from(&node.id), initial);
             }
             let Some(known) = self.nodes.get_mut(node.id.as_str()) else {
                 continue;
@@ -195,53 +196,54 @@ impl Tracker {
                 .status
                 .as_ref()
                 .map_or(NodeState::Unknown, NodeStatus::state);
-            // One that is a manager itself has gone silent as that.
-            let with_it = silent.iter().any(|manager| {
+            // A node gets extra time if its manager is unreachable, unless it is that manager.
+            let lost_manager = silent.iter().any(|manager| {
                 **manager != *node.id && known.by.as_ref().is_none_or(|by| by == manager)
             });
-            let silent_at = match with_it {
-                true => known.at + grace + elsewhere(period),
+            let expires_at = match lost_manager {
+                true => known.at + grace + failover_grace(period),
                 false => known.at + grace,
             };
             let (wanted, message) = match known.seen {
                 Seen::Left => (NodeState::Down, LEFT),
-                _ if silent_at <= now && stored != NodeState::Down => {
-                    falling_silent.push((silent_at, node));
+                _ if expires_at <= now && stored != NodeState::Down => {
+                    timed_out.push((expires_at, node));
                     continue;
                 }
-                _ if silent_at <= now => (NodeState::Down, SILENT),
-                Seen::Heard => (NodeState::Ready, ""),
+                _ if expires_at <= now => (NodeState::Down, HEARTBEAT_FAILURE),
+                Seen::Alive => (NodeState::Ready, ""),
                 Seen::NotYet => (stored, ""),
             };
             if wanted == NodeState::Down {
-                // To be heard again will be news.
-                if known.seen == Seen::Heard {
+                // Make the next heartbeat trigger a pass.
+                if known.seen == Seen::Alive {
                     known.seen = Seen::NotYet;
                 }
             } else {
-                verdict.next = Some(verdict.next.map_or(silent_at, |next| next.min(silent_at)));
+                verdict.next = Some(verdict.next.map_or(expires_at, |next| next.min(expires_at)));
             }
             if wanted != stored {
                 verdict.observations.push(observed(node, wanted, message));
             }
         }
-        falling_silent.sort_by_key(|(silent_at, _)| *silent_at);
+        timed_out.sort_by_key(|(expires_at, _)| *expires_at);
         let nodes = state.nodes().count();
-        let (admitted, next) = self.doubt.admit(falling_silent.len(), nodes, now);
-        verdict.doubted = falling_silent.len() - admitted;
+        let (admitted, next) = self.limiter.admit(timed_out.len(), nodes, now);
+        verdict.deferred = timed_out.len() - admitted;
         verdict.next = verdict.next.into_iter().chain(next).min();
-        for (_, node) in falling_silent.into_iter().take(admitted) {
+        for (_, node) in timed_out.into_iter().take(admitted) {
             if let Some(known) = self.nodes.get_mut(node.id.as_str()) {
                 known.seen = Seen::NotYet;
             }
-            let observation = observed(node, NodeState::Down, SILENT);
+            let observation = observed(node, NodeState::Down, HEARTBEAT_FAILURE);
             verdict.observations.push(observation);
         }
         self.due = verdict.next;
         verdict
     }
 
-    /// A longer period applies at once, a shorter one after the agents have had time to register again.
+    /// A longer period applies at once, a shorter one after the agents have had time to register
+    /// again.
     fn period_in_force(&mut self, configured: Duration, now: Instant) -> Duration {
         if configured < self.period {
             let delay = grace(self.period).min(PERIOD_CHANGE_MAX);
@@ -254,9 +256,9 @@ impl Tracker {
         configured
     }
 
-    /// The managers whose agents are better off elsewhere: they have not reported for so long
-    /// that they say so themselves, if they can.
-    pub(super) fn silent_managers(
+    /// Returns the managers that have not reported for so long that, if they are still running,
+    /// they are sending their agents elsewhere.
+    pub(super) fn unreachable_managers(
         &mut self,
         state: &State,
         period: Duration,
@@ -271,11 +273,11 @@ impl Tracker {
         for node in state.nodes().filter(|node| node.manager_status.is_some()) {
             self.managers.entry(NodeId::from(&node.id)).or_insert(now);
         }
-        let patience = period.mul_f64(DOUBTFUL_AFTER);
+        let timeout = period.mul_f64(UNCERTAIN_AFTER);
         let silent = self
             .managers
             .iter()
-            .filter(|(_, at)| now >= **at + patience);
+            .filter(|(_, at)| now >= **at + timeout);
         silent.map(|(id, _)| id.clone()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Whatever changes: who follows the deltas holds what the complete set says.
+//! Property tests: applying the deltas always yields the complete assignment set.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::dispatcher::assignments::{
     Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables, messages,
 };
 
-/// What an agent holds, as the protocol describes it: by kind and key.
+/// A model of an agent's assignments, by kind and key, as the protocol describes them.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Held(BTreeMap<(u8, String, String), Kind>);
 
@@ -50,7 +50,7 @@ impl Held {
         };
     }
 
-    /// Takes what is sent for it.
+    /// Applies the messages that the dispatcher would send for `advance`.
     fn follow(&mut self, advance: Advance) {
         let kind = AssignmentsType::Incremental;
         for message in messages(kind, 0, 0, &advance.shared, advance.own) {
@@ -61,7 +61,7 @@ impl Held {
         }
     }
 
-    /// Without what an agent is not told again: versions, and its own reports.
+    /// Drops the fields that are not resent to an agent: versions and its own reports.
     fn essential(&self) -> Self {
         let mut held = self.clone();
         for kind in held.0.values_mut() {
@@ -77,7 +77,7 @@ impl Held {
         held
     }
 
-    /// A row is of a network that is held, and a network has a task on it.
+    /// Checks that every row belongs to a held network, and that every network has a task.
     fn check(&self) {
         for (kind, network, _) in self.0.keys() {
             if *kind > 1 {
@@ -212,7 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 192, ..ProptestConfig::default() })]
 
     #[test]
-    fn who_follows_the_deltas_holds_the_complete_set(
+    fn applying_the_deltas_yields_the_complete_set(
         script in prop::collection::vec((prop::collection::vec(step(), 1..4), 0..4u8), 1..60),
     ) {
         let store = Store::new(State::default());
@@ -228,16 +228,16 @@ proptest! {
             let index = place as u64 + 1;
             let state = store.state();
             let actions = steps.iter().filter_map(|step| action(&state, step, index as i64));
-            // Whatever is refused changes nothing.
+            // A rejected transaction changes nothing.
             let _ = store.commit(index, &transaction(actions));
             while let Some(change) = watch.try_next().expect("not lagged") {
                 pending.push(change);
             }
-            // Now and then several changes at once,
+            // Sometimes batch several changes.
             if follow == 0 && place + 1 < last {
                 continue;
             }
-            // or they are lost, and the states are all there is.
+            // Sometimes lose them, leaving only the two states to compare.
             if follow == 1 {
                 pending = vec![Change::between(&prior, store.state())];
             }
@@ -248,7 +248,7 @@ proptest! {
             for (set, id, held) in &mut agents {
                 held.follow(set.advance(&delta, &mut tables));
                 prop_assert_eq!(&*set, &NodeAssignments::of(delta.state(), id));
-                // Tables that are kept are those that would be made now.
+                // Cached tables equal freshly built ones.
                 let [complete, kept] = [&mut Tables::default(), &mut tables].map(|tables| {
                     let mut complete = Held::default();
                     complete.follow(set.complete(delta.state(), tables));
@@ -264,7 +264,7 @@ proptest! {
     }
 
     #[test]
-    fn who_has_missed_some_deltas_is_told_of_all_at_once(
+    fn missed_deltas_are_caught_up_in_one_update(
         script in prop::collection::vec((prop::collection::vec(step(), 1..4), 0..8u8), 1..60),
         room in prop::sample::select(&[0_usize, 3, 20, 1000][..]),
     ) {
@@ -278,12 +278,12 @@ proptest! {
             })
             .collect();
         let mut tables = Tables::default();
-        let mut journal = Journal::with_room_for(room);
+        let mut journal = Journal::with_capacity(room);
         for (place, (steps, ready)) in script.into_iter().enumerate() {
             let index = place as u64 + 1;
             let state = store.state();
             let actions = steps.iter().filter_map(|step| action(&state, step, index as i64));
-            // Whatever is refused changes nothing.
+            // A rejected transaction changes nothing.
             let _ = store.commit(index, &transaction(actions));
             let Some(change) = watch.try_next().expect("not lagged") else {
                 continue;
@@ -296,7 +296,7 @@ proptest! {
             prior = Arc::clone(delta.state());
             for (number, (set, missed, id, held)) in agents.iter_mut().enumerate() {
                 missed.add(&delta, id);
-                // Each bit is a node that is ready.
+                // Each bit of `ready` selects one node.
                 if ready >> number & 1 == 0 {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! Connections to nodes over real gRPC connections, with agents that open them by hand.
+//! Tests of the relay over real gRPC connections, with scripted agents.
 
 use std::time::Duration;
 
@@ -15,16 +15,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
-use super::session::{Agent, PATIENCE, Served};
+use super::session::{Agent, TIMEOUT, Served};
 
-/// Three nodes: the manager m1, w1 and w2.
+/// Starts a cluster with the manager m1 and the workers w1 and w2.
 async fn served() -> Served {
     let served = Served::start(Duration::from_secs(5), &["m1", "w1", "w2"]).await;
     served.admit_itself();
     served
 }
 
-/// An agent that opens connections, with its session at this manager.
+/// Registers an agent that supports the relay with this manager.
 async fn agent(served: &Served, node: &str) -> Agent {
     let mut agent = served.caller(node).await;
     let description = NodeDescription {
@@ -36,14 +36,14 @@ async fn agent(served: &Served, node: &str) -> Agent {
     let register = Register {
         description: Some(description),
     };
-    agent.say(agent_message::Message::Register(register)).await;
+    agent.send_message(agent_message::Message::Register(register)).await;
     let welcome = agent.next().await;
     assert!(matches!(welcome, manager_message::Message::Registered(_)));
     agent
 }
 
-/// The number of the connection that its manager asks it for next.
-async fn asked(agent: &mut Agent) -> u64 {
+/// Waits for the manager's next connection request, and returns its number.
+async fn requested(agent: &mut Agent) -> u64 {
     loop {
         if let manager_message::Message::Open(open) = agent.next().await {
             return open.connection;
@@ -51,7 +51,7 @@ async fn asked(agent: &mut Agent) -> u64 {
     }
 }
 
-/// The agent's end of that connection.
+/// Opens the agent's end of a requested connection.
 async fn open(
     served: &Served,
     node: &str,
@@ -73,16 +73,16 @@ async fn open(
     Ok(Tunnel::new(inbound, outbound, CancellationToken::new()))
 }
 
-/// Both ends of a new connection: that of `from`, and that of the node, which has its session at `at`.
+/// Connects the manager `from` to a node whose session is at the manager `at`. Returns both ends.
 async fn pair(from: &Served, at: &Served, agent: &mut Agent, node: &str) -> (Tunnel, Tunnel) {
     let id = NodeId::from(node);
     let connecting = from.dispatcher.relay().connect(&id);
     let opening = async {
-        let connection = asked(agent).await;
+        let connection = requested(agent).await;
         open(at, node, connection, "").await
     };
     let both = async { tokio::join!(connecting, opening) };
-    let (near, far) = tokio::time::timeout(PATIENCE, both).await.expect("in time");
+    let (near, far) = tokio::time::timeout(TIMEOUT, both).await.expect("in time");
     (near.expect("connected"), far.expect("taken"))
 }
 
@@ -97,13 +97,13 @@ async fn any_manager_reaches_a_node_and_each_direction_ends_on_its_own() {
         })
         .await;
     let follower = leader.follower().await;
-    // More than all that may wait on the way.
+    // More data than all buffers on the path hold.
     let much: Vec<u8> = (0..20_000_000_u32).map(|at| (at / 7) as u8).collect();
     for from in [&leader, &follower] {
         let (mut near, mut far) = pair(from, &leader, &mut w1, "w1").await;
         let manager = async {
             near.write_all(b"how much?").await.expect("written");
-            near.shutdown().await.expect("said all");
+            near.shutdown().await.expect("shut down");
             let mut answer = Vec::new();
             near.read_to_end(&mut answer).await.expect("all of it");
             answer
@@ -112,13 +112,13 @@ async fn any_manager_reaches_a_node_and_each_direction_ends_on_its_own() {
             let mut question = String::new();
             far.read_to_string(&mut question).await.expect("its end");
             far.write_all(&much).await.expect("written");
-            far.shutdown().await.expect("said all");
-            // As a server does that has answered.
+            far.shutdown().await.expect("shut down");
+            // Close like a server that has sent its response.
             drop(far);
             question
         };
         let both = async { tokio::join!(manager, node) };
-        let (answer, question) = tokio::time::timeout(PATIENCE, both).await.expect("in time");
+        let (answer, question) = tokio::time::timeout(TIMEOUT, both).await.expect("in time");
         assert_eq!(question, "how much?");
         assert!(answer == much, "{} bytes of {}", answer.len(), much.len());
     }
@@ -127,25 +127,25 @@ async fn any_manager_reaches_a_node_and_each_direction_ends_on_its_own() {
 }
 
 #[tokio::test]
-async fn who_does_not_read_holds_up_nobody_else() {
+async fn a_stalled_reader_blocks_no_other_connection() {
     let served = served().await;
     let mut w1 = agent(&served, "w1").await;
     let (mut near, mut far) = pair(&served, &served, &mut w1, "w1").await;
     let piece = vec![7; 64 << 10];
-    // The node writes until nothing has been taken for a while.
+    // The node writes until backpressure stalls it.
     let mut sent = 0;
     while let Ok(written) =
         tokio::time::timeout(Duration::from_millis(500), far.write(&piece)).await
     {
         sent += written.expect("still there");
-        assert!(sent < 64 << 20, "nothing holds it up");
+        assert!(sent < 64 << 20, "there is no backpressure");
     }
     let (mut other, mut end) = pair(&served, &served, &mut w1, "w1").await;
     end.write_all(b"hi").await.expect("written");
     let mut hi = [0; 2];
     other.read_exact(&mut hi).await.expect("read");
     assert_eq!(&hi, b"hi");
-    // Once it reads, all that was sent is there.
+    // Once the manager reads, it receives everything that was sent.
     let mut read = vec![0; sent];
     near.read_exact(&mut read).await.expect("all of it");
     assert!(read.iter().all(|byte| *byte == 7));
@@ -153,7 +153,7 @@ async fn who_does_not_read_holds_up_nobody_else() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_gone_or_silent_is_named() {
+async fn errors_name_the_missing_or_unreachable_node() {
     let served = served().await;
     let relay = served.dispatcher.relay();
     let id = NodeId::from("w1");
@@ -165,19 +165,19 @@ async fn a_node_that_is_gone_or_silent_is_named() {
     refused(Code::NotFound, "node nobody not found", missing);
     refused(
         Code::Unimplemented,
-        "node w2 runs an older version of swarmd, which managers cannot ask for this: upgrade it",
+        "node w2 runs an older version of swarmd, which does not support relayed requests: upgrade it",
         relay.connect(&"w2".into()).await,
     );
 
     let mut w1 = agent(&served, "w1").await;
     let (mut near, far) = pair(&served, &served, &mut w1, "w1").await;
     drop(far);
-    // Not an end of what it has said.
+    // A dropped connection is an error, not a clean EOF.
     assert!(near.read_u8().await.is_err());
 
     let refusing = async {
-        let connection = asked(&mut w1).await;
-        // Another node does not answer for it.
+        let connection = requested(&mut w1).await;
+        // Another node cannot open w1's connection.
         let other = open(&served, "w2", connection, "").await;
         assert_eq!(other.expect_err("refused").code(), Code::NotFound);
         let _ = open(&served, "w1", connection, "it is full").await;
@@ -190,19 +190,19 @@ async fn a_node_that_is_gone_or_silent_is_named() {
         "node w1 does not answer within 5s",
         relay.connect(&id).await,
     );
-    let late = asked(&mut w1).await;
+    let late = requested(&mut w1).await;
     let late = open(&served, "w1", late, "").await;
-    assert_eq!(late.expect_err("nobody waits").code(), Code::NotFound);
+    assert_eq!(late.expect_err("the request has timed out").code(), Code::NotFound);
 
     drop(w1);
-    // Until the manager has noticed, its session seems to be there.
-    let unheard = "node w1 does not answer: no manager has a session with it";
+    // The session stays registered until the manager notices the disconnect.
+    let unheard = "node w1 is not connected to any manager";
     let noticed = async {
         while relay.connect(&id).now_or_never().is_none() {
             tokio::task::yield_now().await;
         }
     };
-    let _ = tokio::time::timeout(PATIENCE, noticed).await;
+    let _ = tokio::time::timeout(TIMEOUT, noticed).await;
     refused(Code::Unavailable, unheard, relay.connect(&id).await);
     served.stop().await;
 }

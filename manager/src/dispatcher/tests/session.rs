@@ -1,4 +1,4 @@
-//! Sessions over a real gRPC connection (without TLS: the caller's identity is inserted).
+//! Tests of sessions over real gRPC connections, without TLS: the caller's identity is injected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,11 +31,10 @@ use crate::clock::system_clock;
 use crate::dispatcher::{Connect, Dispatcher};
 use crate::leader::Leader;
 
-/// Nothing here takes nearly as long; a test that waits for a fact fails then.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for every wait in these tests; far longer than any of them needs.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The caller is whom the request's metadata names; managers among themselves
-/// have a name in their user agent.
+/// Takes the caller's identity from the request metadata, or from the user agent for managers.
 #[derive(Clone)]
 struct AsNamed;
 
@@ -61,7 +60,7 @@ impl Interceptor for AsNamed {
     }
 }
 
-/// A manager's dispatcher, served.
+/// A manager's dispatcher behind a gRPC server.
 pub(super) struct Served {
     consensus: Arc<LocalConsensus>,
     pub(super) dispatcher: Dispatcher,
@@ -131,7 +130,7 @@ impl Served {
         endpoint.connect().await.expect("it listens")
     }
 
-    /// An agent that has registered, and what it was welcomed with.
+    /// Connects and registers an agent.
     async fn agent(&self, node: &str) -> Agent {
         let mut agent = self.caller(node).await;
         agent.register().await;
@@ -160,12 +159,12 @@ impl Served {
             }
             state
         };
-        tokio::time::timeout(PATIENCE, waiting)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
             .expect("in time")
     }
 
-    /// Has the manager be a member of the raft group.
+    /// Adds the manager to the Raft group.
     pub(super) fn admit_itself(&self) {
         let allocation = store_action::Action::AllocateRaftId(AllocateRaftId {
             node_id: "m1".into(),
@@ -178,7 +177,7 @@ impl Served {
             .expect("valid");
     }
 
-    /// Another manager, m2, which has a replica of its own and knows that this one leads.
+    /// Starts a follower m2 with its own replica and this manager as its leader.
     pub(super) async fn follower(&self) -> Self {
         let state = State::clone(&self.consensus.store().state());
         let replica = LocalConsensus::with_state(state);
@@ -209,7 +208,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    pub(super) async fn say(&self, message: agent_message::Message) {
+    pub(super) async fn send_message(&self, message: agent_message::Message) {
         let message = AgentMessage {
             message: Some(message),
         };
@@ -217,7 +216,7 @@ impl Agent {
     }
 
     async fn register(&self) {
-        self.say(agent_message::Message::Register(Register {
+        self.send_message(agent_message::Message::Register(Register {
             description: Some(NodeDescription {
                 hostname: "host".into(),
                 data_path_addr: "192.0.2.7".into(),
@@ -228,7 +227,7 @@ impl Agent {
     }
 
     async fn report(&self, sequence: u64, task: &str, state: TaskState) {
-        self.say(agent_message::Message::Status(StatusReport {
+        self.send_message(agent_message::Message::Status(StatusReport {
             sequence,
             updates: vec![TaskStatusUpdate {
                 task_id: task.into(),
@@ -243,7 +242,7 @@ impl Agent {
     }
 
     async fn receive(&mut self) -> Result<Option<manager_message::Message>, Status> {
-        let received = tokio::time::timeout(PATIENCE, self.inbound.message());
+        let received = tokio::time::timeout(TIMEOUT, self.inbound.message());
         let received = received.await.expect("in time")?;
         Ok(received.map(|message| message.message.expect("not empty")))
     }
@@ -260,8 +259,8 @@ impl Agent {
         }
     }
 
-    /// The first news of its node and the managers that says `what`.
-    async fn told(&mut self, what: impl Fn(&SessionInfo) -> bool) -> SessionInfo {
+    /// Waits for the first session information that satisfies `what`.
+    async fn wait_for_info(&mut self, what: impl Fn(&SessionInfo) -> bool) -> SessionInfo {
         loop {
             if let manager_message::Message::Info(info) = self.next().await
                 && what(&info)
@@ -279,7 +278,7 @@ impl Agent {
         }
     }
 
-    /// How the session ends.
+    /// Waits for the session to end, and returns its status.
     async fn end(&mut self) -> Status {
         loop {
             match self.receive().await {
@@ -291,15 +290,15 @@ impl Agent {
     }
 }
 
-/// What a set says, in short and in order of the text.
-fn said(assignments: &Assignments) -> Vec<String> {
+/// Summarizes the changes in a message as sorted lines.
+fn summary(assignments: &Assignments) -> Vec<String> {
     use assignment_change::Change;
     let changes = assignments
         .clone()
         .into_changes(&mut usize::MAX.clone())
         .expect("encoded by us");
     let changes = changes.iter();
-    let mut said: Vec<String> = changes
+    let mut summary: Vec<String> = changes
         .map(|change| match change.change.as_ref().expect("not empty") {
             Change::Task(task) => format!("task {}", task.id),
             Change::RemoveTask(id) => format!("-task {id}"),
@@ -318,8 +317,8 @@ fn said(assignments: &Assignments) -> Vec<String> {
             Change::RemoveService(key) => format!("-service {}", key.service_id),
         })
         .collect();
-    said.sort();
-    said
+    summary.sort();
+    summary
 }
 
 fn assigned(id: &str, service: &str, networks: &[&str], node: &str) -> swarm_proto::v1::Task {
@@ -350,17 +349,17 @@ async fn an_agent_gets_its_set_and_then_every_change_to_it() {
         "service web 10.1.0.2",
         "task t1",
     ];
-    if said(&set)[0].ends_with("192.0.2.1") {
-        // The set was made before the description was committed; its change follows.
+    if summary(&set)[0].ends_with("192.0.2.1") {
+        // The set was built before the description was committed; the update follows.
         let moved = w1.assignments().await;
-        assert_eq!(said(&moved), [expected[0]]);
+        assert_eq!(summary(&moved), [expected[0]]);
         expected[0] = "endpoint t1 10.1.0.3/24 at 192.0.2.1";
     }
-    assert_eq!(said(&set), expected);
+    assert_eq!(summary(&set), expected);
 
-    // Another node's task on the network: only its row comes.
+    // For another node's task on the network, only the row is sent.
     let mut w2 = served.agent("w2").await;
-    assert_eq!(said(&w2.assignments().await), Vec::<String>::new());
+    assert_eq!(summary(&w2.assignments().await), Vec::<String>::new());
     served
         .until(|state| {
             let known = |id| state.node(id).and_then(|node| node.description.as_ref());
@@ -371,10 +370,10 @@ async fn an_agent_gets_its_set_and_then_every_change_to_it() {
     let change = w1.assignments().await;
     assert_eq!(change.r#type(), AssignmentsType::Incremental);
     assert_eq!(change.results_in, index);
-    assert_eq!(said(&change), ["endpoint t2 10.1.0.4/24 at 192.0.2.7"]);
+    assert_eq!(summary(&change), ["endpoint t2 10.1.0.4/24 at 192.0.2.7"]);
     let gained = w2.assignments().await;
     assert_eq!(
-        said(&gained),
+        summary(&gained),
         [
             "endpoint t1 10.1.0.3/24 at 192.0.2.7",
             "endpoint t2 10.1.0.4/24 at 192.0.2.7",
@@ -384,44 +383,44 @@ async fn an_agent_gets_its_set_and_then_every_change_to_it() {
         ]
     );
 
-    // A status: acknowledged once committed; the others see the row, the agent no task of its own again.
+    // A status is acknowledged once committed. All nodes get the row; the task is not resent.
     w2.report(7, "t2", TaskState::Running).await;
     let ready = w1.assignments().await;
     assert_eq!(ready.applies_to, change.results_in);
-    assert_eq!(said(&ready), ["endpoint t2 10.1.0.4/24 at 192.0.2.7 ready"]);
+    assert_eq!(summary(&ready), ["endpoint t2 10.1.0.4/24 at 192.0.2.7 ready"]);
     let (mut acknowledged, mut row) = (None, None);
     while acknowledged.is_none() || row.is_none() {
         match w2.next().await {
             manager_message::Message::StatusAck(ack) => acknowledged = Some(ack.sequence),
-            manager_message::Message::Assignments(change) => row = Some(said(&change)),
+            manager_message::Message::Assignments(change) => row = Some(summary(&change)),
             _ => {}
         }
     }
     assert_eq!(acknowledged, Some(7));
-    assert_eq!(row, Some(said(&ready)));
+    assert_eq!(row, Some(summary(&ready)));
 
-    // Wanted down: its row drains; ended: it is gone with its network.
+    // A task to be shut down drains its row. Once it ends, it is removed with its network.
     let mut stopped = (**served.consensus.store().state().task("t2").expect("there")).clone();
     stopped.desired_state = TaskState::Shutdown.into();
     write(vec![update(stopped)]);
     assert_eq!(
-        said(&w1.assignments().await),
+        summary(&w1.assignments().await),
         ["endpoint t2 10.1.0.4/24 at 192.0.2.7 draining"]
     );
     assert_eq!(
-        said(&w2.assignments().await),
+        summary(&w2.assignments().await),
         ["endpoint t2 10.1.0.4/24 at 192.0.2.7 draining", "task t2"]
     );
     w2.report(8, "t2", TaskState::Shutdown).await;
-    assert_eq!(said(&w1.assignments().await), ["-endpoint t2"]);
-    assert_eq!(said(&w2.assignments().await), ["-network n", "-task t2"]);
+    assert_eq!(summary(&w1.assignments().await), ["-endpoint t2"]);
+    assert_eq!(summary(&w2.assignments().await), ["-network n", "-task t2"]);
     served.stop().await;
     assert_ne!(w1.end().await.code(), Code::DeadlineExceeded);
 }
 
 #[tokio::test]
-async fn the_leader_hears_at_once_that_a_withdrawal_is_applied() {
-    // With a heartbeat nobody would hear of it here.
+async fn an_applied_withdrawal_is_reported_to_the_leader_at_once() {
+    // The period is too long for a periodic report to deliver the acknowledgement.
     let served = Served::start(Duration::from_secs(3600), &["w1", "w2"]).await;
     let write = |actions: Vec<_>| served.consensus.write(actions).expect("valid");
     write(vec![
@@ -433,18 +432,18 @@ async fn the_leader_hears_at_once_that_a_withdrawal_is_applied() {
     let mut w1 = served.agent("w1").await;
     let complete = w1.assignments().await.results_in;
     let ack = |revision| agent_message::Message::Ack(AssignmentsAck { revision });
-    // It hears of the session itself at once in any case.
+    // The complete set's acknowledgement is also reported immediately.
     let heard = async |revision| {
-        let hearing = async {
+        let waiting = async {
             while served.dispatcher.liveness().acknowledged("w1") < revision {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, hearing)
+        tokio::time::timeout(TIMEOUT, waiting)
             .await
             .expect("in time");
     };
-    w1.say(ack(complete)).await;
+    w1.send_message(ack(complete)).await;
     heard(complete).await;
 
     let mut ended = (**served.consensus.store().state().task("t2").expect("there")).clone();
@@ -452,11 +451,11 @@ async fn the_leader_hears_at_once_that_a_withdrawal_is_applied() {
     write(vec![update(ended)]);
     let withdrawal = loop {
         let change = w1.assignments().await;
-        if said(&change).iter().any(|row| row.ends_with("draining")) {
+        if summary(&change).iter().any(|row| row.ends_with("draining")) {
             break change.results_in;
         }
     };
-    w1.say(ack(withdrawal)).await;
+    w1.send_message(ack(withdrawal)).await;
     heard(withdrawal).await;
     served.stop().await;
 }
@@ -517,7 +516,7 @@ async fn statuses_wait_for_a_leader() {
 }
 
 #[tokio::test]
-async fn who_is_not_in_the_cluster_gets_no_session() {
+async fn non_members_get_no_session() {
     let served = Served::start(Duration::from_secs(5), &["w1"]).await;
     let mut stranger = served.caller("w9").await;
     stranger.register().await;
@@ -529,7 +528,7 @@ async fn who_is_not_in_the_cluster_gets_no_session() {
     );
 
     let mut rude = served.caller("w1").await;
-    rude.say(agent_message::Message::Heartbeat(Heartbeat {}))
+    rude.send_message(agent_message::Message::Heartbeat(Heartbeat {}))
         .await;
     assert_eq!(rude.end().await.code(), Code::InvalidArgument);
 
@@ -559,12 +558,12 @@ async fn a_newer_session_of_a_node_ends_the_older() {
         create(assigned("t1", "s", &[], "w1")),
     ];
     served.consensus.write(made).expect("valid");
-    assert_eq!(said(&newer.assignments().await), ["task t1"]);
+    assert_eq!(summary(&newer.assignments().await), ["task t1"]);
     served.stop().await;
 }
 
 #[tokio::test]
-async fn a_session_is_told_of_its_role_and_of_new_managers() {
+async fn a_session_is_notified_of_its_role_and_of_new_managers() {
     let served = Served::start(Duration::from_secs(5), &["w1", "m1"]).await;
     let mut w1 = served.agent("w1").await;
     served
@@ -576,8 +575,8 @@ async fn a_session_is_told_of_its_role_and_of_new_managers() {
     let mut promoted = (**served.consensus.store().state().node("w1").expect("there")).clone();
     promoted.role = NodeRole::Manager.into();
     served.consensus.write([update(promoted)]).expect("valid");
-    // It may be told of its own description first.
-    w1.told(|info| info.node.as_ref().map(Node::role) == Some(NodeRole::Manager))
+    // An update with the node's own description may come first.
+    w1.wait_for_info(|info| info.node.as_ref().map(Node::role) == Some(NodeRole::Manager))
         .await;
     let joined = swarm_proto::v1::AllocateRaftId {
         node_id: "m1".into(),
@@ -589,7 +588,7 @@ async fn a_session_is_told_of_its_role_and_of_new_managers() {
         )),
     };
     served.consensus.write([joined]).expect("valid");
-    let info = w1.told(|info| !info.managers.is_empty()).await;
+    let info = w1.wait_for_info(|info| !info.managers.is_empty()).await;
     assert_eq!(info.managers[0].addr, "192.0.2.9:2377");
     assert_eq!(info.data_path_port, 4789);
     served.stop().await;
@@ -604,7 +603,7 @@ fn is(state: &State, node: &str, wanted: NodeState, message: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_silent_node_is_down_and_ready_when_it_is_back() {
+async fn a_node_without_heartbeats_is_down_until_they_resume() {
     let served = Served::start(Duration::from_millis(200), &["w1", "w2"]).await;
     let w1 = served.agent("w1").await;
     drop(served.agent("w2").await);
@@ -614,15 +613,15 @@ async fn a_silent_node_is_down_and_ready_when_it_is_back() {
     served
         .until(|state| is(state, "w2", NodeState::Down, "heartbeat failure"))
         .await;
-    // Its session is as it was: one word is enough.
-    w1.say(agent_message::Message::Heartbeat(Heartbeat {}))
+    // The session is still open, so one heartbeat is enough.
+    w1.send_message(agent_message::Message::Heartbeat(Heartbeat {}))
         .await;
     served
         .until(|state| is(state, "w1", NodeState::Ready, ""))
         .await;
-    w1.say(agent_message::Message::Ack(AssignmentsAck { revision: 41 }))
+    w1.send_message(agent_message::Message::Ack(AssignmentsAck { revision: 41 }))
         .await;
-    w1.say(agent_message::Message::Goodbye(Goodbye {})).await;
+    w1.send_message(agent_message::Message::Goodbye(Goodbye {})).await;
     served
         .until(|state| is(state, "w1", NodeState::Down, "left"))
         .await;
@@ -636,7 +635,7 @@ async fn a_follower_reports_its_agents_to_the_leader() {
     leader
         .until(|state| is(state, "w1", NodeState::Down, "heartbeat failure"))
         .await;
-    // A manager that is not in the raft group, or no longer, is told so.
+    // A manager that is not in the Raft group is rejected.
     let mut request = Request::new(LivenessReport::default());
     let caller = PeerIdentity {
         node_id: "m1".into(),
@@ -658,7 +657,7 @@ async fn a_follower_reports_its_agents_to_the_leader() {
 }
 
 #[tokio::test]
-async fn an_agent_is_heard_while_what_it_has_reported_waits() {
+async fn heartbeats_count_while_reports_are_blocked() {
     let nodes = ["m1", "w1", "w2", "w3", "w4", "w5", "silent"];
     let leader = Served::start(Duration::from_millis(200), &nodes).await;
     leader.admit_itself();
@@ -680,21 +679,21 @@ async fn an_agent_is_heard_while_what_it_has_reported_waits() {
             agent.report(sequence, &task, TaskState::Running).await;
         }
     }
-    let say = agents.iter().map(|agent| agent.send.clone());
-    let beating: Vec<_> = say
-        .map(|say| {
+    let senders = agents.iter().map(|agent| agent.send.clone());
+    let beating: Vec<_> = senders
+        .map(|sender| {
             tokio::spawn(async move {
                 let mut beat = tokio::time::interval(Duration::from_millis(50));
                 let heartbeat = || AgentMessage {
                     message: Some(agent_message::Message::Heartbeat(Heartbeat {})),
                 };
-                while say.send(heartbeat()).await.is_ok() {
+                while sender.send(heartbeat()).await.is_ok() {
                     beat.tick().await;
                 }
             })
         })
         .collect();
-    // Heard later than any of the reports, and never again.
+    // This node's only heartbeat comes after all the reports.
     drop(leader.agent("silent").await);
     let state = leader
         .until(|state| is(state, "silent", NodeState::Down, "heartbeat failure"))

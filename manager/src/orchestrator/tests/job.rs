@@ -1,11 +1,11 @@
-//! The rules of jobs, and of services that wait for others, in a cluster in memory.
+//! Tests of jobs and service dependencies in an in-memory cluster.
 
 use swarm_proto::v1::{
     Dependency, DependencyCondition, GlobalJob, JobSchedule, NodeAvailability, Overlap,
     ReplicatedJob, RunState, ServiceMode, Task, TaskState, service_mode,
 };
 
-use crate::world::World;
+use crate::test_cluster::TestCluster;
 
 fn job(total: u64, at_once: u64) -> Option<ServiceMode> {
     Some(ServiceMode {
@@ -16,8 +16,8 @@ fn job(total: u64, at_once: u64) -> Option<ServiceMode> {
     })
 }
 
-/// The tasks that run end well, and what comes next begins.
-fn finish(world: &mut World, service: &str) -> usize {
+/// Completes the running tasks and lets the cluster settle. Returns their number.
+fn finish(world: &mut TestCluster, service: &str) -> usize {
     let tasks = world.running(service);
     for task in &tasks {
         world.report(&task.id, TaskState::Complete);
@@ -26,13 +26,13 @@ fn finish(world: &mut World, service: &str) -> usize {
     tasks.len()
 }
 
-fn runs(world: &World, service: &str) -> Vec<(u64, RunState)> {
+fn runs(world: &TestCluster, service: &str) -> Vec<(u64, RunState)> {
     let service = world.state.service(service).unwrap();
     let runs = service.runs.iter();
     runs.map(|run| (run.number, run.state())).collect()
 }
 
-fn scheduled(world: &mut World, overlap: Overlap) {
+fn scheduled(world: &mut TestCluster, overlap: Overlap) {
     world.service("s", 1, |service| {
         let spec = service.spec.as_mut().unwrap();
         spec.mode = job(1, 1);
@@ -46,12 +46,12 @@ fn scheduled(world: &mut World, overlap: Overlap) {
 }
 
 #[test]
-fn each_place_of_a_run_ends_well_once() {
-    let mut world = World::new(3);
+fn each_slot_of_a_run_completes_once() {
+    let mut world = TestCluster::new(3);
     world.service("s", 1, |s| s.spec.as_mut().unwrap().mode = job(5, 2));
     world.settle();
     assert_eq!(world.running("s").len(), 2);
-    // One fails, and is tried again in its place.
+    // A failed task is retried in its slot.
     let failed = world.running("s").remove(0);
     world.report(&failed.id, TaskState::Failed);
     world.settle_for(10);
@@ -68,7 +68,7 @@ fn each_place_of_a_run_ends_well_once() {
         world.running("s").is_empty(),
         "nothing runs again by itself"
     );
-    // More of them go on where it has stopped, and another run begins afresh.
+    // Raising the total continues the run; a new image starts a new run.
     world.change_service("s", |s| s.spec.as_mut().unwrap().mode = job(6, 2));
     world.settle();
     assert_eq!(finish(&mut world, "s"), 1);
@@ -79,9 +79,9 @@ fn each_place_of_a_run_ends_well_once() {
 }
 
 #[test]
-fn a_schedule_begins_a_run_and_leaves_out_what_would_overlap() {
-    // It is 13:46:40.
-    let mut world = World::new(1);
+fn a_schedule_starts_runs_and_skips_overlapping_ones() {
+    // The clock starts at 13:46:40.
+    let mut world = TestCluster::new(1);
     scheduled(&mut world, Overlap::Skip);
     world.settle_for(199);
     assert!(world.tasks("s").is_empty());
@@ -97,7 +97,7 @@ fn a_schedule_begins_a_run_and_leaves_out_what_would_overlap() {
         [(0, Skipped), (1, Complete), (2, Running)]
     );
     finish(&mut world, "s");
-    // Of what was missed while no manager led, the last one is done.
+    // Of the runs that were missed without a leader, only the last starts.
     world.pass_time(3600);
     world.settle();
     assert_eq!(world.running("s").len(), 1);
@@ -105,9 +105,9 @@ fn a_schedule_begins_a_run_and_leaves_out_what_would_overlap() {
 }
 
 #[test]
-fn a_run_replaces_the_one_before_or_goes_on_beside_it() {
+fn a_run_replaces_or_overlaps_the_previous_run() {
     for (overlap, at_once) in [(Overlap::Replace, 1), (Overlap::Allow, 2)] {
-        let mut world = World::new(1);
+        let mut world = TestCluster::new(1);
         scheduled(&mut world, overlap);
         world.settle_for(200 + 300);
         assert_eq!(world.running("s").len(), at_once, "{overlap:?}");
@@ -124,8 +124,8 @@ fn a_run_replaces_the_one_before_or_goes_on_beside_it() {
 }
 
 #[test]
-fn a_run_on_all_nodes_waits_until_one_takes_it() {
-    let mut world = World::new(1);
+fn a_global_job_waits_for_an_eligible_node() {
+    let mut world = TestCluster::new(1);
     world.set_availability("n0", NodeAvailability::Drain);
     world.service("s", 1, |service| {
         let mode = service_mode::Mode::GlobalJob(GlobalJob {});
@@ -136,8 +136,8 @@ fn a_run_on_all_nodes_waits_until_one_takes_it() {
 }
 
 #[test]
-fn first_tasks_wait_for_another_service_and_say_so() {
-    let mut world = World::new(1);
+fn first_tasks_wait_for_a_dependency_and_show_the_reason() {
+    let mut world = TestCluster::new(1);
     world.service("fill", 1, |s| s.spec.as_mut().unwrap().mode = job(1, 1));
     world.service("web", 2, |service| {
         service.spec.as_mut().unwrap().depends_on = vec![Dependency {
@@ -150,11 +150,11 @@ fn first_tasks_wait_for_another_service_and_say_so() {
         let status = task.status.clone().unwrap();
         (task.node_id.clone(), status.err)
     };
-    let said = "waits for service fill to complete".to_owned();
-    assert_eq!(waits(&world.tasks("web")[0]), (String::new(), said));
+    let expected = "waits for service fill to complete".to_owned();
+    assert_eq!(waits(&world.tasks("web")[0]), (String::new(), expected));
     finish(&mut world, "fill");
     assert_eq!(world.running("web").len(), 2);
-    // What has run once does not wait again.
+    // A service that has run once does not wait again.
     world.remove_service("fill");
     world.set_image("web", "v2");
     world.settle_for(60);
@@ -163,7 +163,7 @@ fn first_tasks_wait_for_another_service_and_say_so() {
 
 #[test]
 fn the_task_of_a_global_job_goes_with_its_node() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 1, |service| {
         service.spec.as_mut().unwrap().mode = Some(ServiceMode {
             mode: Some(service_mode::Mode::GlobalJob(GlobalJob {})),

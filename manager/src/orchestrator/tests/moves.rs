@@ -1,4 +1,4 @@
-//! Draining, rebalancing, silent nodes and autoscaling, in a cluster that is only computed.
+//! Tests of draining, rebalancing, down nodes and autoscaling in an in-memory cluster.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use swarm_proto::v1::{
 
 use crate::orchestrator::autoscale::Autoscaler;
 use crate::scheduler::rebalance;
-use crate::world::{World, task_spec};
+use crate::test_cluster::{TestCluster, task_spec};
 
 const CORE: u64 = 1_000_000_000;
 
-/// With one core each.
-fn cluster(count: usize) -> (World, Vec<String>) {
-    let mut world = World::new(count);
+/// Creates a cluster of nodes with one core each.
+fn cluster(count: usize) -> (TestCluster, Vec<String>) {
+    let mut world = TestCluster::new(count);
     let nodes: Vec<String> = world.state().nodes().map(|node| node.id.clone()).collect();
     for node in &nodes {
         world.change_node(node, |node| {
@@ -30,7 +30,7 @@ fn cluster(count: usize) -> (World, Vec<String>) {
     (world, nodes)
 }
 
-fn count_on(world: &World, service: &str, node: &str) -> usize {
+fn count_on(world: &TestCluster, service: &str, node: &str) -> usize {
     world
         .running(service)
         .iter()
@@ -38,7 +38,7 @@ fn count_on(world: &World, service: &str, node: &str) -> usize {
         .count()
 }
 
-fn drain(world: &mut World, node: &str) {
+fn drain(world: &mut TestCluster, node: &str) {
     world.change_node(node, |node| {
         let spec = node.spec.get_or_insert_default();
         spec.set_availability(NodeAvailability::Drain);
@@ -46,10 +46,10 @@ fn drain(world: &mut World, node: &str) {
     });
 }
 
-/// The fewest and the most tasks that serve on the way to rest.
-fn serving(world: &mut World) -> (usize, usize) {
+/// Lets the cluster settle, and returns the minimum and maximum number of serving tasks.
+fn serving(world: &mut TestCluster) -> (usize, usize) {
     let mut seen = Vec::new();
-    let count = |world: &World| {
+    let count = |world: &TestCluster| {
         world
             .tasks("web")
             .iter()
@@ -66,8 +66,8 @@ fn serving(world: &mut World) -> (usize, usize) {
     }
 }
 
-/// Services with their containers there, and the hundredths of a core that these use.
-fn measure(world: &mut World, node: &str, used: &[(&str, u32, u64)]) {
+/// Reports a node's usage: for each service, its container count and percentage of a core.
+fn measure(world: &mut TestCluster, node: &str, used: &[(&str, u32, u64)]) {
     let usage = used.iter().map(|&(service, containers, percent)| {
         let sum = Some(Usage {
             nano_cpus: CORE / 100 * percent,
@@ -85,7 +85,7 @@ fn measure(world: &mut World, node: &str, used: &[(&str, u32, u64)]) {
     }]);
 }
 
-fn rebalanced(world: &mut World, budget: usize) -> usize {
+fn rebalanced(world: &mut TestCluster, budget: usize) -> usize {
     let moves = rebalance::plan(world.state(), budget, Duration::ZERO);
     let actions = rebalance::actions(world.state(), &moves);
     world.write(actions);
@@ -113,7 +113,7 @@ fn a_drain_keeps_to_the_order_and_parallelism_of_updates() {
 }
 
 #[test]
-fn a_task_without_another_place_runs_on_and_stays_when_the_drain_is_called_off() {
+fn a_task_with_no_other_node_keeps_running_through_a_cancelled_drain() {
     let (mut world, nodes) = cluster(1);
     world.service("web", 2, |_| {});
     world.settle();
@@ -126,7 +126,7 @@ fn a_task_without_another_place_runs_on_and_stays_when_the_drain_is_called_off()
 }
 
 #[test]
-fn a_silent_nodes_task_is_waited_for_as_its_service_says() {
+fn a_task_on_a_down_node_follows_its_on_silence_policy() {
     for (action, replaced_at) in [
         (SilenceAction::Replace, Some(60)),
         (SilenceAction::Stop, Some(90)),
@@ -143,7 +143,7 @@ fn a_silent_nodes_task_is_waited_for_as_its_service_says() {
         world.settle();
         world.set_node_state(&nodes[0], NodeState::Down);
         world.settle_for(replaced_at.unwrap_or(1_000_000) - 1);
-        let sidelined = |world: &World| {
+        let sidelined = |world: &TestCluster| {
             world
                 .tasks("web")
                 .iter()
@@ -170,7 +170,7 @@ fn a_silent_nodes_task_is_waited_for_as_its_service_says() {
 }
 
 #[test]
-fn scaling_neither_takes_the_task_that_serves_nor_starts_one_beside_a_silent_one() {
+fn scaling_keeps_the_serving_task_and_does_not_duplicate_an_unreachable_one() {
     let (mut world, _) = cluster(2);
     let after = Duration::from_secs(60).try_into().ok();
     world.service("web", 2, |service| {
@@ -215,18 +215,18 @@ fn a_task_that_may_hold_data_in_its_container_is_not_moved() {
     world.service("db", 4, |_| {});
     world.settle();
     world.set_availability(&nodes[1], NodeAvailability::Active);
-    let reasons = |world: &World| -> Vec<String> {
+    let reasons = |world: &TestCluster| -> Vec<String> {
         let skipped = rebalance::skipped(world.state());
         skipped.map(|skipped| skipped.reason).collect()
     };
-    let set_level = |world: &mut World, level| {
+    let set_level = |world: &mut TestCluster, level| {
         world.change_node(&nodes[0], |node| {
             let description = node.description.get_or_insert_default();
             description.feature_level = level;
             description.engine_version = "0.1.0".to_owned();
         });
     };
-    // An older agent does not report it. The first release has level 0.
+    // An older agent does not report unmounted volumes. The first release has level 0.
     for level in [0, 7] {
         set_level(&mut world, level);
         assert_eq!(rebalanced(&mut world, 10), 0);
@@ -257,7 +257,7 @@ fn a_task_that_may_hold_data_in_its_container_is_not_moved() {
 }
 
 #[test]
-fn what_tasks_use_counts_more_than_their_number() {
+fn resource_usage_counts_more_than_the_number_of_tasks() {
     let (mut world, nodes) = cluster(2);
     for (paused, services) in [(1, &["hog", "pig"][..]), (0, &["a", "b", "c", "d"])] {
         world.set_availability(&nodes[paused], NodeAvailability::Pause);
@@ -291,7 +291,7 @@ fn replicas_rise_at_once_and_fall_after_the_delay() {
         service.spec.as_mut().unwrap().replicate(2, Some(range))
     });
     let mut autoscaler = Autoscaler::default();
-    // Second, tasks measured, their use; the replicas after that. The target is 70.
+    // Columns: time in seconds, measured tasks, total CPU %, expected replicas. The target is 70 %.
     for (second, tasks, percent, expected) in [
         (0, 2, 150, 2),
         (5, 2, 200, 3),

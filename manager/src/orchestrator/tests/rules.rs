@@ -1,5 +1,5 @@
-//! Each rule of the orchestrator, in a cluster in memory; and that random
-//! trouble always ends with what the services ask for.
+//! Tests of each orchestrator rule in an in-memory cluster, and a property test that services
+//! converge after random faults.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use swarm_proto::v1::{
     Task, TaskState, UpdateConfig, UpdateOrder, UpdateState,
 };
 
-use crate::world::{BAD_IMAGE, World, container, global, placement, task_spec};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement, task_spec};
 
 fn image(task: &Task) -> String {
     task.spec.clone().unwrap().container.clone().unwrap().image
 }
 
-fn live(world: &World, service: &str) -> Vec<Task> {
+fn live(world: &TestCluster, service: &str) -> Vec<Task> {
     let mut tasks = world.tasks(service);
     tasks.retain(|task| task.desired_state() <= TaskState::Running && !is_terminal(task.state()));
     tasks
 }
 
-fn update_state(world: &World, service: &str) -> Option<(UpdateState, String)> {
+fn update_state(world: &TestCluster, service: &str) -> Option<(UpdateState, String)> {
     let status = world.state.service(service)?.update_status.clone()?;
     Some((status.state(), status.message))
 }
@@ -37,7 +37,7 @@ fn slots(tasks: &[Task]) -> Vec<u64> {
 
 #[test]
 fn a_service_gets_its_replicas_in_slots_from_one() {
-    let mut world = World::new(3);
+    let mut world = TestCluster::new(3);
     world.service("s", 5, |_| {});
     world.settle();
     assert_eq!(slots(&world.running("s")), [1, 2, 3, 4, 5]);
@@ -45,14 +45,14 @@ fn a_service_gets_its_replicas_in_slots_from_one() {
 }
 
 #[test]
-fn scaling_down_gives_up_idle_tasks_then_those_on_full_nodes_and_forgets_them() {
-    let mut world = World::new(2);
+fn scaling_down_deletes_idle_tasks_first_then_those_on_the_fullest_nodes() {
+    let mut world = TestCluster::new(2);
     world.service("s", 4, |_| {});
     world.settle();
     world.set_availability("n1", NodeAvailability::Pause);
     world.scale("s", 6);
     world.settle();
-    // n0 has 4 of 6 now; slot 3's task is made idle.
+    // n0 has 4 of the 6 tasks. Make the task of slot 3 fail.
     let idle = world
         .running("s")
         .iter()
@@ -78,8 +78,8 @@ fn scaling_down_gives_up_idle_tasks_then_those_on_full_nodes_and_forgets_them() 
 }
 
 #[test]
-fn a_service_that_is_scaled_to_none_and_back_has_its_volumes_again() {
-    let mut world = World::new(3);
+fn volume_affinity_survives_scaling_to_zero() {
+    let mut world = TestCluster::new(3);
     for node in ["n0", "n1", "n2"] {
         world.change_node(node, |node| {
             node.description.get_or_insert_default().feature_level = LEVEL;
@@ -93,7 +93,7 @@ fn a_service_that_is_scaled_to_none_and_back_has_its_volumes_again() {
     };
     world.service("db", 2, |s| container(s).mounts = vec![volume.clone()]);
     world.settle();
-    let places = |world: &World| {
+    let places = |world: &TestCluster| {
         let mut places: Vec<_> = (world.running("db").into_iter())
             .map(|task| (task.slot, task.node_id))
             .collect();
@@ -107,7 +107,7 @@ fn a_service_that_is_scaled_to_none_and_back_has_its_volumes_again() {
     assert!(places(&world).is_empty());
     let remembered = world.tasks("db");
     assert_eq!(remembered.len(), 2, "one of each slot: {remembered:?}");
-    // Wherever it was, there is more room elsewhere now.
+    // Load the original nodes, so that only volume affinity leads back to them.
     for (number, (_, node)) in before.iter().enumerate() {
         world.service(&format!("busy{number}"), 4, |s| {
             placement(s).constraints = vec![format!("node.id=={node}")];
@@ -124,7 +124,7 @@ fn a_service_that_is_scaled_to_none_and_back_has_its_volumes_again() {
 
 #[test]
 fn removing_a_service_removes_its_tasks() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 3, |_| {});
     world.settle();
     world.remove_service("s");
@@ -141,7 +141,7 @@ fn removing_a_service_removes_its_tasks() {
 
 #[test]
 fn a_failed_task_is_replaced_after_the_delay_and_prepared_meanwhile() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     world.service("s", 1, |_| {});
     world.settle();
     let first = world.running("s").remove(0);
@@ -159,7 +159,7 @@ fn a_failed_task_is_replaced_after_the_delay_and_prepared_meanwhile() {
 
 #[test]
 fn nothing_waits_for_a_time_that_a_wrong_clock_has_written() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |service| {
         service.spec.as_mut().unwrap().update = Some(UpdateConfig {
             parallelism: 1,
@@ -174,7 +174,7 @@ fn nothing_waits_for_a_time_that_a_wrong_clock_has_written() {
     world.set_image("s", "v2");
     world.settle();
     assert_eq!(live(&world, "s").len(), 2);
-    // The clock was an hour ahead, and is set right.
+    // The clock was an hour ahead, and is corrected.
     world.now -= Duration::from_secs(3600);
     world.settle_for(60);
     let images: Vec<String> = world.running("s").iter().map(image).collect();
@@ -184,7 +184,7 @@ fn nothing_waits_for_a_time_that_a_wrong_clock_has_written() {
 
 #[test]
 fn a_task_that_always_fails_backs_off_and_its_history_is_bounded() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     world.service("s", 1, |s| container(s).image = BAD_IMAGE.into());
     world.settle_for(5 + 10 + 20 + 30 + 30 + 1);
     assert_eq!(live(&world, "s")[0].restarts, 6);
@@ -193,8 +193,8 @@ fn a_task_that_always_fails_backs_off_and_its_history_is_bounded() {
     assert_eq!(world.tasks("s").len(), 5 + 1);
 }
 
-/// How often agents refuse a task of "s" in so many seconds.
-fn refusals(world: &mut World, seconds: u64) -> u32 {
+/// Returns how often agents reject a task of "s" within `seconds`.
+fn refusals(world: &mut TestCluster, seconds: u64) -> u32 {
     let before = live(world, "s")[0].restarts;
     world.settle_for(seconds);
     live(world, "s")[0].restarts - before
@@ -204,8 +204,8 @@ fn refusals(world: &mut World, seconds: u64) -> u32 {
 fn a_refused_task_costs_one_attempt_per_delay_and_runs_after_one_once_it_may() {
     for global_one in [false, true] {
         for chosen in [None, Some(2), Some(60)] {
-            let mut world = World::new(1);
-            world.refuses = true;
+            let mut world = TestCluster::new(1);
+            world.rejects_tasks = true;
             world.service("s", 1, |s| {
                 if global_one {
                     s.spec.as_mut().unwrap().mode = global();
@@ -220,19 +220,20 @@ fn a_refused_task_costs_one_attempt_per_delay_and_runs_after_one_once_it_may() {
             let waits = live(&world, "s").remove(0);
             assert_eq!(waits.desired_state(), TaskState::Pending);
             let status = waits.status.clone().unwrap();
-            let said = format!("refused (tried again after {delay}s)");
-            assert_eq!((waits.state(), status.err), (TaskState::Pending, said));
+            let expected = format!("refused (tried again after {delay}s)");
+            assert_eq!((waits.state(), status.err), (TaskState::Pending, expected));
             assert_eq!(refusals(&mut world, 40 * delay), 40);
-            world.refuses = false;
+            world.rejects_tasks = false;
             world.settle_for(delay);
             assert_eq!(world.running("s").len(), 1);
-            // What has run is prepared at once again; if that is refused, nothing comes sooner than it would have.
+            // After a crash, the successor is prepared at once. Its rejection does not shorten the
+            // delay.
             let task = world.running("s").remove(0);
             world.report(&task.id, TaskState::Failed);
-            world.refuses = true;
+            world.rejects_tasks = true;
             world.settle();
             assert_eq!(refusals(&mut world, delay - 1), 0);
-            world.refuses = false;
+            world.rejects_tasks = false;
             world.settle_for(1);
             assert_eq!(world.running("s").len(), 1);
         }
@@ -254,8 +255,8 @@ fn attempts_of_refused_tasks_are_counted_over_the_window() {
         ..RestartPolicy::default()
     };
     for (window, gives_up) in [(0, true), (100, true), (25, false)] {
-        let mut world = World::new(1);
-        world.refuses = true;
+        let mut world = TestCluster::new(1);
+        world.rejects_tasks = true;
         world.service("s", 1, |s| task_spec(s).restart = Some(policy(window)));
         world.settle_for(29);
         assert_eq!(live(&world, "s").len(), 1, "the third attempt is to come");
@@ -267,7 +268,7 @@ fn attempts_of_refused_tasks_are_counted_over_the_window() {
 
 #[test]
 fn a_new_spec_that_keeps_being_refused_beside_the_old_task_is_given_up() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     world.service("s", 1, |s| {
         task_spec(s).restart = Some(RestartPolicy {
             max_attempts: 2,
@@ -281,7 +282,7 @@ fn a_new_spec_that_keeps_being_refused_beside_the_old_task_is_given_up() {
         });
     });
     world.settle();
-    world.refuses = true;
+    world.rejects_tasks = true;
     world.set_image("s", "v2");
     world.settle_for(1000);
     assert_eq!(image(&world.running("s")[0]), "v1");
@@ -290,7 +291,7 @@ fn a_new_spec_that_keeps_being_refused_beside_the_old_task_is_given_up() {
 
 #[test]
 fn after_the_last_attempt_the_slot_rests_until_the_spec_changes() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     world.service("s", 1, |s| {
         container(s).image = BAD_IMAGE.into();
         task_spec(s).restart = Some(RestartPolicy {
@@ -309,7 +310,7 @@ fn after_the_last_attempt_the_slot_rests_until_the_spec_changes() {
 
 #[test]
 fn completed_work_is_not_repeated_when_only_failures_are() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     world.service("s", 1, |s| {
         task_spec(s).restart = Some(RestartPolicy {
             condition: RestartCondition::OnFailure.into(),
@@ -326,7 +327,7 @@ fn completed_work_is_not_repeated_when_only_failures_are() {
 
 #[test]
 fn tasks_of_a_down_node_are_replaced_at_once_and_stop_when_it_returns() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 4, |_| {});
     world.settle();
     world.set_node_state("n0", NodeState::Down);
@@ -334,7 +335,7 @@ fn tasks_of_a_down_node_are_replaced_at_once_and_stop_when_it_returns() {
     let running = world.running("s");
     assert_eq!(slots(&running), [1, 2, 3, 4]);
     assert!(running.iter().all(|task| task.node_id == "n1"));
-    let left = |world: &World| {
+    let left = |world: &TestCluster| {
         let mut tasks = world.tasks("s");
         tasks.retain(|task| task.node_id == "n0");
         tasks
@@ -357,12 +358,12 @@ fn tasks_of_a_down_node_are_replaced_at_once_and_stop_when_it_returns() {
 
 #[test]
 fn tasks_of_a_node_that_stays_down_are_orphaned_after_a_day() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     world.set_node_state("n0", NodeState::Down);
     world.settle_for(24 * 3600 - 1);
-    let lost = |world: &World| {
+    let lost = |world: &TestCluster| {
         let tasks = world.tasks("s");
         tasks
             .into_iter()
@@ -376,7 +377,7 @@ fn tasks_of_a_node_that_stays_down_are_orphaned_after_a_day() {
 
 #[test]
 fn a_drained_node_loses_its_tasks_and_the_next_starts_when_the_last_has_ended() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     world.set_availability("n0", NodeAvailability::Drain);
@@ -393,7 +394,7 @@ fn a_drained_node_loses_its_tasks_and_the_next_starts_when_the_last_has_ended() 
 
 #[test]
 fn a_removed_node_s_tasks_are_replaced_and_deleted() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     world.set_node_state("n0", NodeState::Down);
@@ -405,7 +406,7 @@ fn a_removed_node_s_tasks_are_replaced_and_deleted() {
 
 #[test]
 fn a_label_that_changes_moves_the_tasks_that_need_it() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.set_label("n0", "zone", "a");
     world.service("s", 2, |s| {
         placement(s).constraints = vec!["node.labels.zone==a".into()]
@@ -422,8 +423,8 @@ fn a_label_that_changes_moves_the_tasks_that_need_it() {
 }
 
 #[test]
-fn a_constraint_that_is_added_moves_only_who_violates_it() {
-    let mut world = World::new(2);
+fn a_new_constraint_moves_only_the_tasks_that_violate_it() {
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     let before = world.running("s");
@@ -440,11 +441,11 @@ fn a_constraint_that_is_added_moves_only_who_violates_it() {
 
 #[test]
 fn a_global_service_runs_once_on_every_node_that_fits() {
-    let mut world = World::new(3);
+    let mut world = TestCluster::new(3);
     world.set_availability("n2", NodeAvailability::Pause);
     world.service("g", 0, |s| s.spec.as_mut().unwrap().mode = global());
     world.settle();
-    let nodes = |world: &World| {
+    let nodes = |world: &TestCluster| {
         let mut nodes: Vec<String> = world.running("g").into_iter().map(|t| t.node_id).collect();
         nodes.sort();
         nodes
@@ -472,13 +473,13 @@ fn a_global_service_runs_once_on_every_node_that_fits() {
 
 #[test]
 fn an_update_of_a_global_service_leaves_paused_nodes_for_later() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("g", 0, |s| s.spec.as_mut().unwrap().mode = global());
     world.settle();
     world.set_availability("n0", NodeAvailability::Pause);
     world.set_image("g", "v2");
     world.settle_for(20);
-    let images = |world: &World| {
+    let images = |world: &TestCluster| {
         let mut tasks = world.running("g");
         tasks.sort_by(|left, right| left.node_id.cmp(&right.node_id));
         tasks.iter().map(image).collect::<Vec<_>>()
@@ -493,7 +494,7 @@ fn an_update_of_a_global_service_leaves_paused_nodes_for_later() {
 
 #[test]
 fn an_update_replaces_one_slot_after_another_and_stops_first() {
-    let mut world = World::new(3);
+    let mut world = TestCluster::new(3);
     world.service("s", 3, |_| {});
     world.settle();
     world.set_image("s", "v2");
@@ -524,7 +525,7 @@ fn an_update_replaces_one_slot_after_another_and_stops_first() {
 
 #[test]
 fn an_update_that_fails_pauses_and_the_next_spec_goes_on() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 3, |_| {});
     world.settle();
     world.set_image("s", BAD_IMAGE);
@@ -537,7 +538,7 @@ fn an_update_that_fails_pauses_and_the_next_spec_goes_on() {
         .find(|task| image(task) == BAD_IMAGE)
         .unwrap();
     assert!(message.starts_with("update paused due to failure or early termination of task t"));
-    let good = |world: &World, wanted: &str| {
+    let good = |world: &TestCluster, wanted: &str| {
         world
             .running("s")
             .iter()
@@ -545,7 +546,7 @@ fn an_update_that_fails_pauses_and_the_next_spec_goes_on() {
             .count()
     };
     assert_eq!((good(&world, "v1"), failed.slot > 0), (2, true));
-    // What does not dirty a task does not end the pause.
+    // A change that makes no task dirty does not end the pause.
     world.scale("s", 3);
     world.settle_for(10);
     assert_eq!(good(&world, "v1"), 2);
@@ -556,8 +557,8 @@ fn an_update_that_fails_pauses_and_the_next_spec_goes_on() {
 }
 
 #[test]
-fn an_update_that_may_fail_goes_on() {
-    let mut world = World::new(2);
+fn an_update_with_failure_action_continue_ignores_failures() {
+    let mut world = TestCluster::new(2);
     world.service("s", 3, |s| {
         s.spec.as_mut().unwrap().update = Some(UpdateConfig {
             parallelism: 1,
@@ -578,7 +579,7 @@ fn an_update_that_may_fail_goes_on() {
 
 #[test]
 fn a_task_that_cannot_be_placed_blocks_the_update() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 3, |_| {});
     world.settle();
     world.change_service("s", |s| {
@@ -602,7 +603,7 @@ fn a_task_that_cannot_be_placed_blocks_the_update() {
 
 #[test]
 fn start_first_keeps_the_old_task_until_the_new_one_is_good() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |s| {
         s.spec.as_mut().unwrap().update = Some(UpdateConfig {
             parallelism: 1,
@@ -628,7 +629,7 @@ fn start_first_keeps_the_old_task_until_the_new_one_is_good() {
 
 #[test]
 fn labels_replicas_restart_policy_and_credentials_replace_nothing() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     let before = world.running("s");
@@ -657,11 +658,11 @@ fn labels_replicas_restart_policy_and_credentials_replace_nothing() {
 
 #[test]
 fn of_two_tasks_in_a_slot_the_one_that_runs_stays() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 1, |_| {});
     world.settle();
     let kept = world.running("s").remove(0);
-    // As a leader would leave it whose last write nobody knew of.
+    // A duplicate, as left by a former leader's write with an unknown outcome.
     world.write([swarm_store::testing::create(Task {
         id: "twin".into(),
         node_id: String::new(),
@@ -674,8 +675,8 @@ fn of_two_tasks_in_a_slot_the_one_that_runs_stays() {
 }
 
 #[test]
-fn nothing_is_written_twice_and_rest_is_rest() {
-    let mut world = World::new(3);
+fn a_converged_cluster_writes_nothing() {
+    let mut world = TestCluster::new(3);
     world.service("s", 5, |_| {});
     world.settle();
     let index = world.state.index();
@@ -684,7 +685,7 @@ fn nothing_is_written_twice_and_rest_is_rest() {
 }
 
 #[derive(Clone, Debug)]
-enum Trouble {
+enum Fault {
     NodeState(usize, bool),
     Availability(usize, u8),
     End(usize, bool),
@@ -696,23 +697,23 @@ enum Trouble {
     RemoveNode,
 }
 
-fn trouble() -> impl Strategy<Value = Trouble> {
+fn fault() -> impl Strategy<Value = Fault> {
     prop_oneof![
-        2 => (0..4_usize, any::<bool>()).prop_map(|(n, up)| Trouble::NodeState(n, up)),
-        2 => (0..4_usize, 0..3_u8).prop_map(|(n, a)| Trouble::Availability(n, a)),
-        4 => (any::<usize>(), any::<bool>()).prop_map(|(t, ok)| Trouble::End(t, ok)),
-        2 => (0..8_u64).prop_map(Trouble::Scale),
-        2 => (0..4_u8).prop_map(Trouble::Image),
-        8 => (1..4_u8).prop_map(Trouble::Agents),
-        4 => (1..100_u64).prop_map(Trouble::Time),
-        1 => Just(Trouble::NewLeader),
-        1 => Just(Trouble::RemoveNode),
+        2 => (0..4_usize, any::<bool>()).prop_map(|(n, up)| Fault::NodeState(n, up)),
+        2 => (0..4_usize, 0..3_u8).prop_map(|(n, a)| Fault::Availability(n, a)),
+        4 => (any::<usize>(), any::<bool>()).prop_map(|(t, ok)| Fault::End(t, ok)),
+        2 => (0..8_u64).prop_map(Fault::Scale),
+        2 => (0..4_u8).prop_map(Fault::Image),
+        8 => (1..4_u8).prop_map(Fault::Agents),
+        4 => (1..100_u64).prop_map(Fault::Time),
+        1 => Just(Fault::NewLeader),
+        1 => Just(Fault::RemoveNode),
     ]
 }
 
-fn make(world: &mut World, trouble: &Trouble) {
-    match trouble {
-        Trouble::NodeState(node, up) => {
+fn make(world: &mut TestCluster, fault: &Fault) {
+    match fault {
+        Fault::NodeState(node, up) => {
             let state = if *up {
                 NodeState::Ready
             } else {
@@ -722,13 +723,13 @@ fn make(world: &mut World, trouble: &Trouble) {
                 world.set_node_state(&format!("n{node}"), state);
             }
         }
-        Trouble::Availability(node, value) => {
+        Fault::Availability(node, value) => {
             let availability = NodeAvailability::try_from(i32::from(*value)).unwrap();
             if world.state.node(&format!("n{node}")).is_some() {
                 world.set_availability(&format!("n{node}"), availability);
             }
         }
-        Trouble::End(at, well) => {
+        Fault::End(at, well) => {
             let mut tasks = world.tasks("s");
             tasks.retain(|t| (TaskState::Assigned..=TaskState::Running).contains(&t.state()));
             if !tasks.is_empty() {
@@ -740,18 +741,18 @@ fn make(world: &mut World, trouble: &Trouble) {
                 world.report(&tasks[at % tasks.len()].id, state);
             }
         }
-        Trouble::Scale(replicas) => world.scale("s", *replicas),
-        Trouble::Image(0) => world.set_image("s", BAD_IMAGE),
-        Trouble::Image(version) => world.set_image("s", &format!("v{version}")),
-        Trouble::Agents(steps) => {
+        Fault::Scale(replicas) => world.scale("s", *replicas),
+        Fault::Image(0) => world.set_image("s", BAD_IMAGE),
+        Fault::Image(version) => world.set_image("s", &format!("v{version}")),
+        Fault::Agents(steps) => {
             for _ in 0..*steps {
                 world.agents();
                 world.managers();
             }
         }
-        Trouble::Time(seconds) => world.pass_time(*seconds),
-        Trouble::NewLeader => world.scheduler = crate::scheduler::Scheduler::new(&world.state),
-        Trouble::RemoveNode => {
+        Fault::Time(seconds) => world.pass_time(*seconds),
+        Fault::NewLeader => world.scheduler = crate::scheduler::Scheduler::new(&world.state),
+        Fault::RemoveNode => {
             if world.state.node("n4").is_some() {
                 world.remove_node("n4");
             }
@@ -759,15 +760,15 @@ fn make(world: &mut World, trouble: &Trouble) {
     }
 }
 
-/// At most so many tasks of a slot may run on nodes that are heard of.
-fn check_slots(world: &World, most: usize, returned: bool) {
+/// Checks that at most `most` tasks of a slot run on reachable nodes.
+fn check_slots(world: &TestCluster, most: usize, returned: bool) {
     let mut running: HashMap<u64, usize> = HashMap::new();
     for task in world.tasks("s") {
         let node = world.state.node(&task.node_id);
         let heard = node.is_some_and(|n| n.status.as_ref().unwrap().state() == NodeState::Ready);
         let runs = task.state() >= TaskState::Starting && !is_terminal(task.state());
         let told_to = task.desired_state() == TaskState::Running && !is_terminal(task.state());
-        // A node that returns may still run what was replaced meanwhile, until its agent is told.
+        // A returning node may still run a replaced task until its agent gets the update.
         let counts = heard && (told_to || (runs && !returned));
         *running.entry(task.slot).or_default() += usize::from(counts);
     }
@@ -780,12 +781,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn after_any_trouble_every_service_has_what_it_asks_for(
-        troubles in prop::collection::vec(trouble(), 1..60),
+    fn every_service_converges_after_random_faults(
+        faults in prop::collection::vec(fault(), 1..60),
         start_first in any::<bool>(),
         parallelism in 0..3_u64,
     ) {
-        let mut world = World::new(5);
+        let mut world = TestCluster::new(5);
         world.service("s", 3, |s| {
             let order = if start_first { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
             s.spec.as_mut().unwrap().update = Some(UpdateConfig {
@@ -796,13 +797,13 @@ proptest! {
         });
         world.service("g", 0, |s| s.spec.as_mut().unwrap().mode = global());
         let mut returned = false;
-        for one in &troubles {
+        for one in &faults {
             make(&mut world, one);
             world.managers();
-            returned |= matches!(one, Trouble::NodeState(_, true));
+            returned |= matches!(one, Fault::NodeState(_, true));
             check_slots(&world, if start_first { 2 } else { 1 }, returned);
         }
-        // The trouble ends; a new spec ends a pause, too.
+        // End all faults. The new spec also ends a paused update.
         for node in 0..4 {
             world.set_node_state(&format!("n{node}"), NodeState::Ready);
             world.set_availability(&format!("n{node}"), NodeAvailability::Active);
@@ -822,23 +823,23 @@ proptest! {
         check_slots(&world, 1, false);
         let index = world.state.index();
         world.settle_for(1000);
-        prop_assert_eq!(world.state.index(), index, "rest is rest");
+        prop_assert_eq!(world.state.index(), index, "a converged cluster writes nothing");
     }
 }
 
 #[test]
 fn an_update_stops_a_task_only_when_the_next_one_is_ready() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 2, |_| {});
     world.settle();
     let before = world.running("s");
-    // An image that no node can get takes nothing down.
-    world.refuses = true;
+    // An image that no node can pull stops no running task.
+    world.rejects_tasks = true;
     world.set_image("s", "v2");
     world.settle_for(100);
     assert_eq!(world.running("s"), before);
     assert_eq!(update_state(&world, "s").unwrap().0, UpdateState::Paused);
-    world.refuses = false;
+    world.rejects_tasks = false;
     world.set_image("s", "v3");
     world.settle_for(100);
     assert!(world.running("s").iter().all(|task| image(task) == "v3"));

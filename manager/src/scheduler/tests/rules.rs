@@ -1,4 +1,4 @@
-//! What the scheduler prefers, refuses and says.
+//! Tests of the scheduler's preferences, filters and error messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
@@ -14,7 +14,7 @@ use swarm_store::testing;
 
 use crate::scheduler::Scheduler;
 use crate::scheduler::filter::Needs;
-use crate::world::{BAD_IMAGE, World, container, global, placement, task_spec};
+use crate::test_cluster::{BAD_IMAGE, TestCluster, container, global, placement, task_spec};
 
 const GIB: i64 = 1 << 30;
 
@@ -28,7 +28,7 @@ fn reserve(service: &mut Service, cores: i64, gib: i64) {
     });
 }
 
-fn equip(world: &mut World, node: &str, cores: i64, gib: i64) {
+fn equip(world: &mut TestCluster, node: &str, cores: i64, gib: i64) {
     let mut change = testing::observe(node, NodeState::Ready);
     if let Some(swarm_proto::v1::store_action::Action::NodeObservation(seen)) = &mut change.action {
         seen.description = Some(NodeDescription {
@@ -47,7 +47,7 @@ fn equip(world: &mut World, node: &str, cores: i64, gib: i64) {
     world.write([change]);
 }
 
-fn errors(world: &World, service: &str) -> Vec<String> {
+fn errors(world: &TestCluster, service: &str) -> Vec<String> {
     let mut errors: Vec<String> = world
         .tasks(service)
         .iter()
@@ -58,7 +58,7 @@ fn errors(world: &World, service: &str) -> Vec<String> {
     errors
 }
 
-fn per_node(world: &World, service: &str) -> BTreeMap<String, usize> {
+fn per_node(world: &TestCluster, service: &str) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for task in world.running(service) {
         *counts.entry(task.node_id).or_default() += 1;
@@ -76,7 +76,7 @@ fn spread_over(descriptor: &str) -> PlacementPreference {
 
 #[test]
 fn tasks_spread_evenly_and_new_services_prefer_empty_nodes() {
-    let mut world = World::new(3);
+    let mut world = TestCluster::new(3);
     world.service("a", 7, |_| {});
     world.settle();
     let counts: Vec<usize> = per_node(&world, "a").into_values().collect();
@@ -91,7 +91,7 @@ fn tasks_spread_evenly_and_new_services_prefer_empty_nodes() {
 
 #[test]
 fn preferences_spread_over_groups_before_nodes() {
-    let mut world = World::new(5);
+    let mut world = TestCluster::new(5);
     for node in ["n0", "n1", "n2"] {
         world.set_label(node, "zone", "a");
     }
@@ -110,8 +110,8 @@ fn preferences_spread_over_groups_before_nodes() {
 }
 
 #[test]
-fn what_no_node_takes_says_why_per_reason_and_count_of_nodes() {
-    let mut world = World::new(3);
+fn an_unschedulable_task_shows_each_obstacle_with_its_node_count() {
+    let mut world = TestCluster::new(3);
     for node in ["n0", "n1", "n2"] {
         equip(&mut world, node, 4, 2);
         world.set_label(node, "zone", "b");
@@ -133,7 +133,7 @@ fn what_no_node_takes_says_why_per_reason_and_count_of_nodes() {
     let reason = task.status.clone().unwrap().reason.unwrap();
     assert_eq!(reason.code, "no-suitable-node");
     let since = reason.since;
-    // A changed sentence keeps its beginning; the same one is not written again.
+    // A changed message keeps its `since` time; an unchanged one is not written again.
     world.pass_time(100);
     world.set_availability("n0", NodeAvailability::Drain);
     world.settle();
@@ -158,10 +158,10 @@ fn what_no_node_takes_says_why_per_reason_and_count_of_nodes() {
 
 #[test]
 fn every_obstacle_is_named() {
-    let mut world = World::new(1);
+    let mut world = TestCluster::new(1);
     equip(&mut world, "n0", 2, 2);
     let mut number = 0;
-    let mut said = |world: &mut World, change: &dyn Fn(&mut Service)| {
+    let mut error_for = |world: &mut TestCluster, change: &dyn Fn(&mut Service)| {
         number += 1;
         let id = format!("s{number}");
         world.service(&id, 1, |service| change(service));
@@ -188,7 +188,7 @@ fn every_obstacle_is_named() {
         ),
     ] {
         assert_eq!(
-            said(&mut world, &change),
+            error_for(&mut world, &change),
             format!("no suitable node ({text})")
         );
     }
@@ -202,19 +202,19 @@ fn every_obstacle_is_named() {
     assert_eq!(world.running("amd").len(), 1);
     world.set_node_state("n0", NodeState::Down);
     assert_eq!(
-        said(&mut world, &|_| {}),
+        error_for(&mut world, &|_| {}),
         "no suitable node (1 node is down)"
     );
     world.remove_node("n0");
     assert_eq!(
-        said(&mut world, &|_| {}),
+        error_for(&mut world, &|_| {}),
         "no suitable node (the cluster has no nodes)"
     );
 }
 
 #[test]
 fn a_host_port_is_used_once_per_node_and_free_again_when_its_task_ends() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     let port = PortConfig {
         target_port: 80,
         published_port: 8080,
@@ -246,7 +246,7 @@ fn a_host_port_is_used_once_per_node_and_free_again_when_its_task_ends() {
 
 #[test]
 fn a_node_takes_no_more_tasks_than_it_can_hold() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     for (node, most) in [("n0", 3), ("n1", 4)] {
         let mut change = testing::observe(node, NodeState::Ready);
         if let Some(swarm_proto::v1::store_action::Action::NodeObservation(seen)) =
@@ -268,7 +268,7 @@ fn a_node_takes_no_more_tasks_than_it_can_hold() {
 
 #[test]
 fn max_replicas_per_node_is_kept() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.service("s", 5, |s| placement(s).max_replicas = 2);
     world.settle();
     assert_eq!(
@@ -283,12 +283,12 @@ fn max_replicas_per_node_is_kept() {
 
 #[test]
 fn a_node_on_which_a_service_keeps_failing_is_the_last_choice() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     world.set_availability("n1", NodeAvailability::Pause);
     world.service("s", 5, |s| container(s).image = BAD_IMAGE.into());
     world.settle();
     world.set_availability("n1", NodeAvailability::Active);
-    // More tasks of others do not make it worse than the failing node.
+    // Even with more tasks of other services, n1 ranks above the failing node.
     world.service("other", 6, |s| {
         placement(s).constraints = vec!["node.id==n1".into()]
     });
@@ -303,7 +303,7 @@ fn a_node_on_which_a_service_keeps_failing_is_the_last_choice() {
 
 #[test]
 fn a_global_task_waits_for_room_on_its_own_node() {
-    let mut world = World::new(2);
+    let mut world = TestCluster::new(2);
     equip(&mut world, "n0", 4, 1);
     equip(&mut world, "n1", 4, 4);
     world.service("g", 0, |s| {
@@ -324,7 +324,7 @@ fn a_global_task_waits_for_room_on_its_own_node() {
     assert_eq!(per_node(&world, "g").len(), 2);
 }
 
-/// What must be the same in a mirror that followed and in one that is new.
+/// Summarizes a mirror, to compare an incrementally updated one with a fresh one.
 fn digest(scheduler: &Scheduler, state: &State) -> BTreeMap<String, String> {
     let describe = |id: &str| scheduler.describe(id);
     state
@@ -335,10 +335,10 @@ fn digest(scheduler: &Scheduler, state: &State) -> BTreeMap<String, String> {
 
 proptest! {
     #[test]
-    fn the_mirror_that_followed_is_the_one_built_anew(
+    fn the_updated_mirror_equals_a_freshly_built_one(
         steps in prop::collection::vec((0..7_u8, 0..4_usize, 1..6_u64), 1..40),
     ) {
-        let mut world = World::new(4);
+        let mut world = TestCluster::new(4);
         for node in 0..4 {
             equip(&mut world, &format!("n{node}"), 4, 4);
         }
@@ -362,7 +362,7 @@ proptest! {
             world.managers();
             let fresh = Scheduler::new(&world.state);
             prop_assert_eq!(digest(&world.scheduler, &world.state), digest(&fresh, &world.state));
-            // No reservation is broken by what was placed while the node had this size.
+            // Every task that has a node is assigned.
             for task in world.tasks("a") {
                 prop_assert!(task.node_id.is_empty() || task.state() >= TaskState::Assigned);
             }
@@ -374,7 +374,7 @@ proptest! {
         rooms in prop::collection::vec(0..6_i64, 1..12),
         replicas in 0..40_u64,
     ) {
-        let mut world = World::new(rooms.len());
+        let mut world = TestCluster::new(rooms.len());
         for (at, room) in rooms.iter().enumerate() {
             equip(&mut world, &format!("n{at}"), 64, *room);
         }
@@ -388,7 +388,7 @@ proptest! {
         for (at, room) in rooms.iter().enumerate() {
             let count = counts.get(&format!("n{at}")).copied().unwrap_or(0);
             prop_assert!(count as i64 <= *room);
-            // A node with fewer tasks than the fullest by two has no room left.
+            // A node with at least two tasks fewer than the fullest has no room left.
             prop_assert!(count + 1 >= most || count as i64 == *room);
         }
         if (placed as u64) < replicas {
@@ -402,9 +402,9 @@ proptest! {
 
 #[test]
 fn more_tasks_than_one_pass_takes_are_all_placed() {
-    let mut world = World::new(50);
+    let mut world = TestCluster::new(50);
     let mut service = testing::service("s", "s", &[]);
-    service.spec.as_mut().unwrap().mode = crate::world::replicated(0);
+    service.spec.as_mut().unwrap().mode = crate::test_cluster::replicated(0);
     world.write([testing::create(service)]);
     let tasks = (0..25_000).map(|at| {
         let mut task = testing::task(&format!("t{at}"), "s", &[]);
@@ -432,7 +432,7 @@ fn more_tasks_than_one_pass_takes_are_all_placed() {
 
 #[test]
 fn a_node_whose_swarmd_is_too_old_for_a_task_is_passed_over() {
-    let mut world = World::new(0);
+    let mut world = TestCluster::new(0);
     let node = |id: &str, feature_level| Node {
         description: Some(NodeDescription {
             feature_level,
@@ -458,12 +458,12 @@ fn a_node_whose_swarmd_is_too_old_for_a_task_is_passed_over() {
     assert_eq!([1, 2, 3].map(&mut choose), [3, 1, 0]);
 }
 
-/// Not a benchmark, but a floor that a slow algorithm falls through even in a debug build.
+/// Not a benchmark, but large enough that a slow algorithm times out, even in a debug build.
 #[test]
 fn a_hundred_thousand_tasks_on_ten_thousand_nodes_are_chosen_in_one_go() {
     const NODES: usize = 10_000;
     const TASKS: usize = 100_000;
-    let mut world = World::new(0);
+    let mut world = TestCluster::new(0);
     let nodes = (0..NODES).map(|at| testing::create(testing::node(&format!("n{at}"), "")));
     world.write(nodes.collect::<Vec<_>>());
     let needs = Needs::of(&testing::task("t", "s", &[]));

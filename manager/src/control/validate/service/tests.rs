@@ -113,7 +113,7 @@ fn images_must_be_references() {
 }
 
 #[test]
-fn mounts_are_absolute_single_and_of_an_available_type() {
+fn mounts_must_be_absolute_unique_and_of_a_supported_type() {
     let refused = |mounts| text(with_container(|c| c.mounts = mounts));
     assert!(
         refused(vec![mount(MountType::Bind, "/a", "data")])
@@ -193,12 +193,12 @@ fn a_memory_limit_is_one_that_nodes_accept() {
     assert_eq!(with_limit(6 << 20), Ok(()));
     assert_eq!(
         text(with_limit(5 << 20)),
-        "invalid memory limit 5242880: no node runs a process in less than 6MiB"
+        "invalid memory limit 5242880: must be at least 6MiB"
     );
 }
 
 #[test]
-fn ports_are_in_range_and_single() {
+fn ports_must_be_in_range_and_unique() {
     use EndpointMode::{Dnsrr, Vip};
     use PublishMode::{Host, Ingress};
     assert_eq!(with_ports(Vip, vec![port(80, 8080, Host)]), Ok(()));
@@ -238,7 +238,7 @@ fn ports_are_in_range_and_single() {
 }
 
 #[test]
-fn placement_is_parsed_at_the_border() {
+fn placement_is_parsed_during_validation() {
     let constraint = |constraint: &str| {
         with_task(|task| {
             task.placement = Some(Placement {
@@ -262,7 +262,7 @@ fn placement_is_parsed_at_the_border() {
         })
     };
     assert_eq!(spread("node.labels.zone"), Ok(()));
-    // Docker's engine passes over it without a word.
+    // Docker silently ignores an invalid descriptor.
     assert_eq!(spread("zone"), Ok(()));
     let over = PlacementPreference {
         preference: Some(placement_preference::Preference::Spread(SpreadOver {
@@ -276,7 +276,7 @@ fn placement_is_parsed_at_the_border() {
         }),
         ..Default::default()
     };
-    let warnings = without_effect(&ServiceSpec {
+    let warnings = ignored_options(&ServiceSpec {
         task: Some(task.into()),
         ..Default::default()
     });

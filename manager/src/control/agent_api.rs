@@ -1,4 +1,4 @@
-//! What agents ask about their tasks: which are forgotten, and what is in their files.
+//! The agents' `Tasks` API: usage reports, queries for removed tasks, and secret and config data.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::attachment::node_of;
 use super::references::Contents;
 use super::transfers::SMALL_FILE_MAX;
 
-/// A task that is to be removed is as good as gone: its node may ask before it is.
+/// Whether the task is gone or marked for removal. Its node may ask before the removal is complete.
 fn is_forgotten(state: &State, task: &str) -> bool {
     let task = state.task(task);
     task.is_none_or(|task| task.desired_state() == TaskState::Remove)
@@ -38,7 +38,7 @@ fn has_templates(state: &State, task: &Task) -> bool {
     })
 }
 
-/// What a secret or config of a task holds, for this task.
+/// Returns the content of one of the task's secrets or configs, with templates expanded.
 fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes::Bytes, Status> {
     let container = task.spec.as_ref().and_then(|spec| spec.container.clone());
     let mut container = container.unwrap_or_default();
@@ -49,7 +49,8 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     }
     let gone = || Status::not_found(format!("{} {id} not found", kind.word()));
     let spec = state.file(kind, id).ok_or_else(gone)?;
-    // The sizes are checked once per task, with the file that its agent requests first: it gives up at an error.
+    // Check the sizes once per task, with the file that the agent requests first. The agent stops
+    // at the first error.
     let first = container.secrets.iter().chain(&container.configs).next();
     let is_first = first.is_some_and(|file| file.id == id);
     let is_plain = spec.template_driver.is_empty();
@@ -66,7 +67,7 @@ fn data(state: &State, task: &Task, kind: ObjectKind, id: &str) -> Result<bytes:
     };
     // Only templates read the environment.
     if has_templates(state, task) {
-        // The agent says in which file it is.
+        // The agent adds the file's name to the error.
         template::expand(&mut container, place).map_err(Status::invalid_argument)?;
     }
     let contents = Contents::new(&container, place, |kind, id| state.file(kind, id));
@@ -87,7 +88,7 @@ impl Tasks for Control {
         request: Request<UsageReport>,
     ) -> Result<Response<ReportUsageResponse>, Status> {
         let node_id = node_of(&request)?.to_string();
-        self.take_usage(UsageReport {
+        self.store_usage(UsageReport {
             node_id,
             ..request.into_inner()
         })
@@ -110,7 +111,7 @@ impl Tasks for Control {
         request: Request<GetTaskFileRequest>,
     ) -> Result<Response<GetTaskFileResponse>, Status> {
         let node = node_of(&request)?;
-        // First, so that a node's queued requests hold no state.
+        // Wait before reading the state, so that queued requests retain no state snapshot.
         let transfer = self.transfers.begin(&node).await?;
         let state = self.state().await?;
         let request = request.into_inner();
@@ -119,7 +120,7 @@ impl Tasks for Control {
             task.node_id == *node && is_wanted && !is_terminal(task.state())
         });
         let task =
-            task.ok_or_else(|| Status::permission_denied("this node is not to run this task"))?;
+            task.ok_or_else(|| Status::permission_denied("the task is not assigned to this node, or has been stopped"))?;
         let (task, kind, id) = (Arc::clone(task), request.kind(), request.id);
         let size = state.file(kind, &id).map_or(0, |spec| spec.data.len());
         let is_costly = size > SMALL_FILE_MAX || has_templates(&state, &task);
@@ -141,27 +142,27 @@ mod tests {
     use swarm_store::testing::{create, node, service, task};
     use tonic::Code;
 
-    use super::super::testing::{Bench, service_spec};
+    use super::super::testing::{Fixture, service_spec};
     use super::*;
 
     #[tokio::test]
-    async fn tasks_that_leave_are_forgotten_and_ended_ones_are_not() {
-        let bench = Bench::new();
+    async fn removed_tasks_are_forgotten_and_stopped_tasks_are_not() {
+        let fixture = Fixture::new();
         let with = |id: &str, desired: TaskState| {
             create(Task {
                 desired_state: desired.into(),
                 ..task(id, "web", &[])
             })
         };
-        bench.write([
+        fixture.write([
             create(service("web", "web", &[])),
             with("ended", TaskState::Shutdown),
             with("leaves", TaskState::Remove),
         ]);
         let task_ids = ["ended", "leaves", "gone"].map(str::to_owned).to_vec();
         let request = Request::new(ForgottenRequest { task_ids });
-        let answer = bench.control.forgotten(request).await.unwrap();
-        assert_eq!(answer.into_inner().task_ids, ["leaves", "gone"]);
+        let response = fixture.control.forgotten(request).await.unwrap();
+        assert_eq!(response.into_inner().task_ids, ["leaves", "gone"]);
     }
 
     fn secret(id: &str, data: &str, template_driver: &str) -> swarm_proto::v1::StoreAction {
@@ -180,7 +181,7 @@ mod tests {
     }
 
     async fn get_secret(
-        bench: &Bench,
+        fixture: &Fixture,
         id: &str,
         caller: &str,
     ) -> Result<Response<GetTaskFileResponse>, Status> {
@@ -195,12 +196,12 @@ mod tests {
             cluster_id: "c1".into(),
             as_of: 0,
         }));
-        bench.control.get_file(request).await
+        fixture.control.get_file(request).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_gets_no_file_while_its_previous_response_is_unsent() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let mut with_file = task("t", "web", &[]);
         let spec = with_file.spec.get_or_insert_default();
         spec.container.get_or_insert_default().secrets = vec![FileReference {
@@ -213,22 +214,22 @@ mod tests {
             state: TaskState::Assigned.into(),
             ..TaskStatus::default()
         });
-        bench.write([
+        fixture.write([
             create(node("n1", "192.0.2.1")),
             secret("plain", "hunter2", ""),
             create(service("web", "web", &[])),
             create(with_file),
         ]);
-        let unsent = get_secret(&bench, "plain", "n1").await.unwrap();
-        let refused = get_secret(&bench, "plain", "n1").await.unwrap_err();
+        let unsent = get_secret(&fixture, "plain", "n1").await.unwrap();
+        let refused = get_secret(&fixture, "plain", "n1").await.unwrap_err();
         assert_eq!(refused.code(), Code::Unavailable);
         drop(unsent);
-        get_secret(&bench, "plain", "n1").await.unwrap();
+        get_secret(&fixture, "plain", "n1").await.unwrap();
     }
 
     #[tokio::test]
-    async fn only_the_node_of_a_task_reads_its_files_filled_in_for_it() {
-        let bench = Bench::new();
+    async fn only_the_node_of_a_task_reads_its_expanded_files() {
+        let fixture = Fixture::new();
         let text = "{{.Task.Slot}} {{env \"A\"}} {{secret \"plain\"}}{{env \"B\"}}";
         let mut with_files = task("t", "web", &[]);
         let container = with_files
@@ -249,7 +250,7 @@ mod tests {
             state: TaskState::Assigned.into(),
             ..TaskStatus::default()
         });
-        bench.write([
+        fixture.write([
             create(node("n1", "192.0.2.1")),
             secret("plain", "hunter2", ""),
             secret("filled", text, "golang"),
@@ -259,8 +260,8 @@ mod tests {
             create(with_files),
         ]);
         let ask = async |id: &str, caller: &str| {
-            let answer = get_secret(&bench, id, caller).await;
-            answer.map(|answer| String::from_utf8(answer.into_inner().data.into()).unwrap())
+            let response = get_secret(&fixture, id, caller).await;
+            response.map(|response| String::from_utf8(response.into_inner().data.into()).unwrap())
         };
         assert_eq!(ask("plain", "n1").await.unwrap(), "hunter2");
         let filled = ask("filled", "n1").await.unwrap();
@@ -278,9 +279,9 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_files_are_refused_for_a_new_service_and_for_a_stored_task() {
-        let bench = Bench::new();
+        let fixture = Fixture::new();
         let big = "{{secret \"big\"}}";
-        bench.write([
+        fixture.write([
             secret("big", &"x".repeat(500_000), ""),
             secret("bomb", &big.repeat(1000), "golang"),
             secret("large", &big.repeat(6), "golang"),
@@ -306,18 +307,18 @@ mod tests {
             ("big", 70, "add up to more than 32 MiB"),
         ] {
             let spec = with(id, copies);
-            let refused = bench.create_service(spec.clone()).await.unwrap_err();
+            let refused = fixture.create_service(spec.clone()).await.unwrap_err();
             assert!(refused.message().contains(cause), "{refused}");
             assert!(refused.message().starts_with(&format!("secret {id}: ")));
-            // As an earlier version has accepted it.
+            // A task that an earlier release accepted.
             let stored = Task {
                 spec: spec.task,
                 ..Task::default()
             };
-            let state = bench.control.state().await.unwrap();
+            let state = fixture.control.state().await.unwrap();
             let refused = data(&state, &stored, ObjectKind::Secret, "big").unwrap_err();
             assert!(refused.message().contains(cause), "{refused}");
         }
-        bench.create_service(with("large", 2)).await.unwrap();
+        fixture.create_service(with("large", 2)).await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! For how long a task is waited for when its node is down. Pure.
+//! Determines how long a task on a down node keeps its slot (`--on-silence`). Pure.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::view::{availability, has_ended, is_live, is_lost};
 use crate::clock::{since_epoch, span};
 use crate::timing::STOP_MARGIN;
 
-/// Until when, since 1970, the node's silence is that of a planned restart.
+/// Returns the Unix time until which the node is expected to be down for a planned restart.
 pub(crate) fn excused_until(node: &Node) -> Duration {
     let until = node
         .spec
@@ -19,8 +19,8 @@ pub(crate) fn excused_until(node: &Node) -> Duration {
     until.map_or(Duration::ZERO, since_epoch)
 }
 
-/// Until when, since 1970, a live task on a node that is down keeps its slot; [`Duration::MAX`] = for ever.
-/// `None` if it is no such task, or is not waited for.
+/// Returns the Unix time until which a live task on a down node keeps its slot; [`Duration::MAX`]
+/// means forever. Returns `None` for any other task, or if that time has passed.
 #[must_use]
 pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration> {
     let node = state
@@ -33,10 +33,10 @@ pub fn kept_until(state: &State, task: &Task, now: Duration) -> Option<Duration>
     (until > now).then_some(until)
 }
 
-/// Until when, since 1970, a task may still run that its silent node stops by itself. Whatever is wanted of it: its node
-/// may not have heard that.
+/// Returns the Unix time until which a task may still run on an unreachable node that will stop it
+/// by itself. Ignores the desired state, which the node may not have received.
 pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
-    // Its node goes by the task's own spec, whatever the service says by now.
+    // The node follows the task's own spec, even if the service's has changed.
     let own = task.spec.as_ref()?;
     let after = own
         .stops_after()
@@ -46,11 +46,11 @@ pub(crate) fn runs_until(state: &State, task: &Task) -> Option<Duration> {
         .container
         .as_ref()
         .and_then(|container| container.stop_grace_period.as_ref());
-    // Once for its connections, once for its program.
+    // One grace period for draining connections, and one for stopping the program.
     Some(since + after + 2 * span(grace, STOP_GRACE) + STOP_MARGIN)
 }
 
-/// No later than this it was found to be down.
+/// Returns an upper bound of the time at which the node was marked down.
 fn down_since(node: &Node) -> Option<Duration> {
     node.meta.as_ref()?.updated_at.as_ref().map(since_epoch)
 }

@@ -1,4 +1,4 @@
-//! A known bug's code (`docs/museum.md`).
+//! The code of a deliberately injected bug (`docs/museum.md`).
 
 use swarm_proto::NodeId;
 use swarm_proto::v1::assignment_change::Change as Kind;
@@ -7,7 +7,7 @@ use swarm_proto::v1::{AssignmentChange, EndpointKey};
 use super::{Registry, Subscriber, Update};
 
 impl Registry {
-    /// Has all other sessions delete the endpoints of a node.
+    /// Makes all other sessions delete the endpoints of a node.
     pub(super) fn delete_endpoints(&mut self, node_id: &NodeId, lost: Option<Subscriber>) {
         let networks = lost.iter().flat_map(|entry| entry.set.networks());
         for network in networks.cloned().collect::<Vec<_>>() {

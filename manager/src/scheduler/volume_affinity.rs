@@ -1,4 +1,4 @@
-//! Where the volumes of a service's tasks are: a new task goes back to the node on which the one before it in its slot ran.
+//! Volume affinity: a new task returns to the node that holds its slot's volumes.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use swarm_store::State;
 use super::filter::HashMap;
 use crate::clock::since_epoch;
 
-/// By slot: the last task that began with volumes, if its node is still one of the cluster's.
+/// For each slot, the last task that started with volumes on a node that is still in the cluster.
 #[derive(Debug, Default)]
-pub(crate) struct Homes<'a>(HashMap<u64, (Duration, &'a Task)>);
+pub(crate) struct VolumeAffinity<'a>(HashMap<u64, (Duration, &'a Task)>);
 
-impl<'a> Homes<'a> {
+impl<'a> VolumeAffinity<'a> {
     pub(crate) fn of(state: &'a State, service: &str) -> Self {
-        let mut homes: HashMap<u64, (Duration, &Task)> = HashMap::default();
+        let mut affinity: HashMap<u64, (Duration, &Task)> = HashMap::default();
         for task in state.tasks_of_service(service) {
-            // One that was never healthy may have filled its volumes, too.
+            // A task that was never healthy may also have written to its volumes.
             let has_begun = [TaskState::Starting, TaskState::Complete, TaskState::Failed];
             let since = match &task.running_since {
                 Some(since) => since_epoch(since),
@@ -32,23 +32,23 @@ impl<'a> Homes<'a> {
             if !has_volumes || task.slot == 0 || state.node(&task.node_id).is_none() {
                 continue;
             }
-            let home = homes.entry(task.slot).or_insert((since, task));
-            if since >= home.0 {
-                *home = (since, task);
+            let volume_node = affinity.entry(task.slot).or_insert((since, task));
+            if since >= volume_node.0 {
+                *volume_node = (since, task);
             }
         }
-        Self(homes)
+        Self(affinity)
     }
 
-    /// The node to which a task is to go back.
-    pub(crate) fn of_task(&self, task: &Task) -> Option<&str> {
+    /// Returns the node that holds the volumes of the task's slot.
+    pub(crate) fn node_for(&self, task: &Task) -> Option<&str> {
         self.0
             .get(&task.slot)
             .map(|(_, last)| last.node_id.as_str())
     }
 
-    /// Whether it is this task that says where the volumes of its slot are.
-    pub(crate) fn is_known_by(&self, task: &Task) -> bool {
+    /// Whether this is the task that records where its slot's volumes are.
+    pub(crate) fn is_recorded_by(&self, task: &Task) -> bool {
         let last = self.0.get(&task.slot);
         last.is_some_and(|(_, last)| last.id == task.id)
     }

@@ -1,4 +1,5 @@
-//! Gives a network another subnet from the cluster's pool before it is full. [`decide`] is pure; [`run`] is the leader's loop.
+//! Adds a subnet from the cluster's pool to a network before it is full. [`decide`] is pure;
+//! [`run`] is the leader loop.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +12,11 @@ use super::view::update;
 use crate::leader::{ActionGroup, Feed, LoopContext};
 use crate::timing::RETRY;
 
-/// Hundredths of its addresses in use at which a network grows: below the 80 at which people are warned.
+/// Percentage of used addresses at which a network grows; below the warning threshold of 80.
 const GROWS_AT: u128 = 75;
 
-/// The update that makes a network larger, if it needs that and the pool has room. Where a person has chosen the addresses,
-/// a person chooses further ones.
+/// Returns the update that adds a subnet, if the network needs one and the pool has room. A network
+/// with user-chosen IPv4 subnets never grows automatically.
 fn decide(state: &State, network: &Network) -> Option<ActionGroup> {
     let is_from_pool = network.is(|spec| {
         let mut given = spec.ipam.iter().flat_map(|ipam| &ipam.configs);
@@ -42,7 +43,7 @@ fn all(state: &State) -> BTreeSet<String> {
     state.networks().map(|network| network.id.clone()).collect()
 }
 
-/// Notes the networks that may have to grow after an event, or may be able to.
+/// Adds to `due` the networks that may need, or now be able, to grow after an event.
 fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
     let level = |node: &Node| node.description.as_ref().map(|known| known.feature_level);
     match event {
@@ -74,7 +75,7 @@ fn note(due: &mut BTreeSet<String>, state: &State, event: &Event) {
     }
 }
 
-/// Lets networks grow until the term ends.
+/// Grows networks until the term ends.
 pub(crate) async fn run(context: LoopContext) {
     let mut feed = Feed::new(&context);
     let mut due = all(feed.state());

@@ -1,4 +1,4 @@
-//! A cluster in memory for tests of decisions: state, time, agents that do as told.
+//! Test fixture: an in-memory cluster with simulated time and agents.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -11,39 +11,40 @@ use swarm_store::State;
 use swarm_store::testing;
 
 use crate::leader::ActionGroup;
-use crate::rehearsal::{Rehearsal, without_trouble};
+use crate::dry_run::{DryRun, healthy_agent};
 
 /// Tasks with this image fail as soon as they start.
 pub(crate) const BAD_IMAGE: &str = "bad";
-/// What cannot happen while nobody else writes.
-const ALONE: &str = "nobody else writes";
+/// The `expect` message for writes, which cannot conflict in these tests.
+const NO_CONFLICT: &str = "there are no concurrent writes";
 
-pub(crate) struct World {
-    rehearsal: Rehearsal,
-    /// Agents cannot prepare any task: a port is taken, an image is not there.
-    pub(crate) refuses: bool,
+pub(crate) struct TestCluster {
+    dry_run: DryRun,
+    /// Whether agents reject every task while preparing it, as for a port in use or a missing
+    /// image.
+    pub(crate) rejects_tasks: bool,
 }
 
-impl Deref for World {
-    type Target = Rehearsal;
+impl Deref for TestCluster {
+    type Target = DryRun;
 
-    fn deref(&self) -> &Rehearsal {
-        &self.rehearsal
+    fn deref(&self) -> &DryRun {
+        &self.dry_run
     }
 }
 
-impl DerefMut for World {
-    fn deref_mut(&mut self) -> &mut Rehearsal {
-        &mut self.rehearsal
+impl DerefMut for TestCluster {
+    fn deref_mut(&mut self) -> &mut DryRun {
+        &mut self.dry_run
     }
 }
 
-impl World {
-    /// A cluster with `nodes` READY nodes "n0", "n1" ….
+impl TestCluster {
+    /// Creates a cluster with `nodes` READY nodes "n0", "n1" ….
     pub(crate) fn new(nodes: usize) -> Self {
         let mut world = Self {
-            rehearsal: Rehearsal::new(State::default(), Duration::from_secs(1_000_000)),
-            refuses: false,
+            dry_run: DryRun::new(State::default(), Duration::from_secs(1_000_000)),
+            rejects_tasks: false,
         };
         world.write([testing::create(testing::cluster("c"))]);
         for at in 0..nodes {
@@ -53,10 +54,10 @@ impl World {
     }
 
     pub(crate) fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) {
-        self.rehearsal.write(actions).expect(ALONE);
+        self.dry_run.write(actions).expect(NO_CONFLICT);
     }
 
-    /// Creates a replicated service "s" with these replicas, changed by `change`.
+    /// Creates a replicated service, after applying `change` to it.
     pub(crate) fn service(&mut self, id: &str, replicas: u64, change: impl FnOnce(&mut Service)) {
         let mut service = testing::service(id, id, &[]);
         let spec = service.spec.as_mut().unwrap();
@@ -120,66 +121,66 @@ impl World {
         self.write([testing::remove(ObjectKind::Service, id)]);
     }
 
-    /// The managers decide until there is nothing left to decide.
+    /// Runs the orchestrator and scheduler until they are idle.
     pub(crate) fn managers(&mut self) {
-        self.rehearsal.managers().expect(ALONE);
+        self.dry_run.run_managers().expect(NO_CONFLICT);
     }
 
-    /// One look of the scheduler.
+    /// Runs one scheduler pass.
     pub(crate) fn schedule(&mut self) -> Vec<ActionGroup> {
-        let Rehearsal {
+        let DryRun {
             state,
             now,
             scheduler,
             ..
-        } = &mut self.rehearsal;
+        } = &mut self.dry_run;
         scheduler.decide(state, *now)
     }
 
-    /// What agents do here.
+    /// Returns the simulated agent.
     fn next(&self) -> impl Fn(&Task) -> Option<TaskState> + use<> {
-        let refuses = self.refuses;
+        let rejects_tasks = self.rejects_tasks;
         move |task| {
-            let next = without_trouble(task)?;
+            let next = healthy_agent(task)?;
             let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
             let bad = container.is_some_and(|container| container.image == BAD_IMAGE);
             let wanted = task.desired_state() <= TaskState::Running;
             Some(match task.state() {
-                TaskState::Preparing if refuses && wanted => TaskState::Rejected,
+                TaskState::Preparing if rejects_tasks && wanted => TaskState::Rejected,
                 TaskState::Starting if bad && wanted => TaskState::Failed,
                 _ => next,
             })
         }
     }
 
-    /// Every agent that is reachable takes its tasks one step further. `true` if any did.
+    /// Advances the tasks of every ready node by one step. Returns whether any task advanced.
     pub(crate) fn agents(&mut self) -> bool {
         let next = self.next();
-        self.rehearsal.agents(&next).expect(ALONE)
+        self.dry_run.step_agents(&next).expect(NO_CONFLICT)
     }
 
     pub(crate) fn report(&mut self, task_id: &str, state: TaskState) {
-        self.rehearsal.report(task_id, state).expect(ALONE);
+        self.dry_run.report(task_id, state).expect(NO_CONFLICT);
     }
 
     pub(crate) fn pass_time(&mut self, seconds: u64) {
         self.now += Duration::from_secs(seconds);
     }
 
-    /// Managers and agents, without time passing, until nothing moves.
+    /// Runs managers and agents until nothing changes, without advancing the time.
     pub(crate) fn settle(&mut self) {
         let next = self.next();
-        self.rehearsal.settle(&next).expect(ALONE);
+        self.dry_run.settle(&next).expect(NO_CONFLICT);
     }
 
-    /// Settles again and again while time passes.
+    /// Advances the time, settling at each timer.
     pub(crate) fn settle_for(&mut self, seconds: u64) {
         let next = self.next();
         let span = Duration::from_secs(seconds);
-        self.rehearsal.settle_for(span, &next).expect(ALONE);
+        self.dry_run.settle_for(span, &next).expect(NO_CONFLICT);
     }
 
-    /// Tasks of a service, oldest first.
+    /// Returns the tasks of a service, oldest first.
     pub(crate) fn tasks(&self, service: &str) -> Vec<Task> {
         let mut tasks: Vec<Task> = self
             .state
@@ -190,7 +191,7 @@ impl World {
         tasks
     }
 
-    /// Tasks that run and shall.
+    /// Returns the tasks whose observed and desired states are both running.
     pub(crate) fn running(&self, service: &str) -> Vec<Task> {
         let mut tasks = self.tasks(service);
         tasks.retain(|task| {

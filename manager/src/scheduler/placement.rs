@@ -1,4 +1,4 @@
-//! The scheduler's own view of nodes and tasks, and its decisions.
+//! The [`Scheduler`]: its mirror of nodes and tasks, and the placement of pending tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,27 +16,27 @@ use swarm_store::{Event, State};
 use super::explain::{self, Tally};
 use super::filter::{HashMap, HostPort, Needs, NodeInfo, host_ports, reserved};
 use super::generic::Given;
-use super::homes::Homes;
+use super::volume_affinity::VolumeAffinity;
 use super::load::{Load, Measured};
 use super::spread::{Candidate, SpreadTree};
 use crate::clock::{since_epoch, timestamp};
 use crate::leader::ActionGroup;
-use crate::timing::FAILURES_COUNT;
+use crate::timing::FAILURE_WINDOW;
 
-/// Failures of a service's tasks on a node within [`FAILURES_COUNT`] that make it the last choice.
+/// Failures of a service's tasks on a node within [`FAILURE_WINDOW`] that make it the last choice.
 const FAILURES_MAX: u32 = 5;
-/// Failures remembered per service.
+/// Maximum number of failures remembered per service.
 const FAILURES_KEPT: usize = 4096;
-/// Tasks that are decided on in one pass; the rest follow in the next.
+/// Maximum number of tasks decided per pass; the rest follow in the next.
 const PASS_MAX: usize = 4096;
-/// Nodes that are looked at for them, over all services: after so many a pass ends as well.
+/// Number of node visits, over all services, after which a pass ends.
 const VISITS_MAX: usize = if cfg!(test) { 50 } else { 500_000 };
-/// Tasks that one action assigns.
+/// Maximum number of tasks that one action assigns.
 const ASSIGN_MAX: usize = 500;
-/// Code of the reason of a task that no node takes.
+/// The reason code of an unschedulable task.
 pub(crate) const NO_SUITABLE_NODE: &str = "no-suitable-node";
 
-/// What a task takes from its node.
+/// The resources that a task holds on its node.
 #[derive(Debug)]
 struct Holding {
     service: ServiceId,
@@ -50,34 +50,34 @@ struct Holding {
 
 #[derive(Debug, Default)]
 struct ServiceInfo {
-    /// Node → tasks meant to run there.
+    /// The number of desired tasks, by node index.
     active: HashMap<u32, u32>,
     /// Failures, oldest first.
     failures: VecDeque<(u32, Duration)>,
 }
 
-/// Tasks that ask for the same: service and version of its spec.
+/// The key of tasks with the same requirements: service ID and spec version.
 type GroupKey = (ServiceId, u64);
 
-/// What a task is to the scheduler.
+/// The scheduler's record of a task.
 #[derive(Debug)]
 enum TaskSeen {
-    /// Waits in its group, as it was seen last.
+    /// The task is pending in its group; holds its latest version.
     Waiting(Arc<Task>),
     Holding(Holding),
 }
 
 #[derive(Debug, Default)]
 struct WaitingGroup {
-    /// In the order of arrival. One that is not (any more) known to wait just so counts for nothing.
+    /// Tasks in order of arrival. Entries for which [`waits`] is false are stale.
     queue: VecDeque<Arc<Task>>,
-    /// How many count.
+    /// The number of entries that are not stale.
     live: usize,
-    /// Something has changed since they were tried.
+    /// Whether anything changed since the group was last tried.
     fresh: bool,
 }
 
-/// Mirrors nodes and tasks and places what is pending.
+/// Mirrors nodes and tasks, and places pending tasks.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     nodes: Vec<NodeInfo>,
@@ -85,20 +85,20 @@ pub struct Scheduler {
     services: HashMap<ServiceId, ServiceInfo>,
     tasks: HashMap<TaskId, TaskSeen>,
     waiting: BTreeMap<GroupKey, WaitingGroup>,
-    /// A node has changed or has more room: whoever waits is tried again.
+    /// Whether a node changed or gained room, so that all pending groups must be retried.
     try_all: bool,
-    /// The last pass has ended before all were tried who are to be.
+    /// Whether the last pass hit its limit before it tried all due groups.
     was_cut: bool,
     /// As of the last [`Scheduler::measure`].
     measured: Measured,
 }
 
-/// What a pass has decided so far.
+/// The decisions of a pass so far.
 #[derive(Default)]
 struct Pass {
     assignments: Vec<TaskAssignment>,
     groups: Vec<ActionGroup>,
-    /// Nodes that were looked at.
+    /// The number of node visits.
     visits: usize,
 }
 
@@ -124,7 +124,7 @@ impl Pass {
 }
 
 impl Scheduler {
-    /// A mirror of `state`.
+    /// Builds the mirror of `state`.
     #[must_use]
     pub fn new(state: &State) -> Self {
         let mut scheduler = Self::default();
@@ -137,7 +137,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// Follows the state. Every change must be shown, in order.
+    /// Updates the mirror. Every event must be passed, in order.
     pub fn observe(&mut self, events: &[Event]) {
         for event in events {
             match event {
@@ -171,8 +171,8 @@ impl Scheduler {
         }
     }
 
-    /// Takes back a decision that was not committed: the task is as in `state`.
-    pub(crate) fn take_back(&mut self, state: &State, task_id: &str) {
+    /// Reverts an uncommitted decision, resetting the task to its version in `state`.
+    pub(crate) fn revert(&mut self, state: &State, task_id: &str) {
         if let Some(task) = state.task(task_id) {
             self.task_changed(None, Some(task));
         }
@@ -200,14 +200,14 @@ impl Scheduler {
 
     pub(super) fn task_changed(&mut self, old: Option<&Arc<Task>>, new: Option<&Arc<Task>>) {
         let Some(task) = new.or(old) else { return };
-        // Most changes are progress of a task that holds what it held: also the echo of our own decisions.
+        // Most changes leave a task's resources as they are, including the echo of an assignment.
         let echo = new.is_some_and(|new| self.holds_the_same(new));
         if echo && !(Bug::PlacedTwice.is_back() && new.is_some_and(|new| is_pending(new))) {
             return;
         }
         match self.tasks.remove(task.id.as_str()) {
             Some(TaskSeen::Holding(held)) => self.release(&held),
-            Some(TaskSeen::Waiting(seen)) => self.waits_no_more(&seen),
+            Some(TaskSeen::Waiting(seen)) => self.dequeue(&seen),
             None => {}
         }
         let Some(task) = new else { return };
@@ -254,7 +254,7 @@ impl Scheduler {
             && !is_terminal(observed(task))
     }
 
-    /// The task waits for a node. A group that gains a task is tried again.
+    /// Queues a pending task, and marks its group to be tried again.
     fn wait(&mut self, task: Arc<Task>) {
         let waiting = self.waiting.entry(group_key(&task)).or_default();
         waiting.fresh = true;
@@ -264,7 +264,7 @@ impl Scheduler {
             .insert(TaskId::from(&task.id), TaskSeen::Waiting(task));
     }
 
-    fn waits_no_more(&mut self, task: &Task) {
+    fn dequeue(&mut self, task: &Task) {
         let key = group_key(task);
         let Some(waiting) = self.waiting.get_mut(&key) else {
             return;
@@ -333,7 +333,7 @@ impl Scheduler {
                 }
             }
         }
-        // Only matters to those who wait, and hardly anyone ever does.
+        // Freed resources matter only if tasks are pending, which is rare.
         self.try_all |= !self.waiting.is_empty();
     }
 
@@ -351,8 +351,8 @@ impl Scheduler {
             .push_back((node, at.map_or(Duration::ZERO, since_epoch)));
     }
 
-    /// What to write now: nodes for tasks, and reasons for those that get none.
-    /// `state` must be the one that the last observed change led to.
+    /// Returns the actions that assign pending tasks, and that explain those without a node.
+    /// `state` must be the result of the last observed change.
     pub fn decide(&mut self, state: &State, now: Duration) -> Vec<ActionGroup> {
         let all = std::mem::take(&mut self.try_all);
         let mut keys = Vec::new();
@@ -380,7 +380,7 @@ impl Scheduler {
         pass.finish()
     }
 
-    /// Takes in what the nodes have measured: no event tells of that.
+    /// Loads the nodes' usage reports, which produce no events.
     pub(super) fn measure(&mut self, state: &State) {
         self.measured = Measured::of(state);
         for info in &mut self.nodes {
@@ -388,8 +388,8 @@ impl Scheduler {
                 && let Some(newest) = state.node(&node.id)
             {
                 node.clone_from(newest);
-                let personal = node.usage.get("").and_then(|used| used.sum);
-                info.load = Load::default().with(personal.unwrap_or_default(), 1);
+                let standalone = node.usage.get("").and_then(|used| used.sum);
+                info.load = Load::default().with(standalone.unwrap_or_default(), 1);
             }
         }
         for service in self.measured.services() {
@@ -408,7 +408,7 @@ impl Scheduler {
         }
     }
 
-    /// A node by its index, and how many tasks of the service are meant to run there.
+    /// Returns a node by its index, with the number of the service's desired tasks on it.
     pub(super) fn node_with(&self, node: u32, service: &str) -> (&NodeInfo, u32) {
         let count = self
             .services
@@ -417,14 +417,14 @@ impl Scheduler {
         (&self.nodes[node as usize], count.copied().unwrap_or(0))
     }
 
-    /// The nodes of the cluster, each with what keeps it from taking this task; `None` = it has room for it.
+    /// Returns each node with the reason why it cannot run the task, or `None` if it can.
     #[must_use]
     pub fn obstacles(&self, task: &Task) -> Vec<(&Arc<Node>, Option<String>)> {
         let needs = Needs::of(task);
         let of_service = self.services.get(task.service_id.as_str());
-        let asked = self.nodes.iter().enumerate();
-        let asked = asked.filter_map(|(at, info)| Some((at, info, info.node.as_ref()?)));
-        let told = asked.map(|(at, info, node)| {
+        let nodes = self.nodes.iter().enumerate();
+        let nodes = nodes.filter_map(|(at, info)| Some((at, info, info.node.as_ref()?)));
+        let explained = nodes.map(|(at, info, node)| {
             let at = u32::try_from(at).unwrap_or(u32::MAX);
             let count = of_service.and_then(|info| info.active.get(&at)).copied();
             let obstacle = needs.room(info, count.unwrap_or(0)).err();
@@ -433,10 +433,10 @@ impl Scheduler {
                 obstacle.map(|obstacle| explain::of_node(&needs, obstacle, info)),
             )
         });
-        told.collect()
+        explained.collect()
     }
 
-    /// Whether there is more to decide, although nothing has changed.
+    /// Whether another pass is needed even if nothing changes.
     pub(crate) fn was_cut(&self) -> bool {
         self.was_cut
     }
@@ -460,17 +460,17 @@ impl Scheduler {
         let Some(needs) = free.first().or(bound.first()).map(|task| Needs::of(task)) else {
             return;
         };
-        let mut homes = Homes::default();
+        let mut affinity = VolumeAffinity::default();
         if needs.has_volumes {
-            homes = Homes::of(state, &key.0);
-            let with_home = free.extract_if(.., |task| homes.of_task(task).is_some());
-            bound.extend(with_home.collect::<Vec<_>>());
+            affinity = VolumeAffinity::of(state, &key.0);
+            let pinned = free.extract_if(.., |task| affinity.node_for(task).is_some());
+            bound.extend(pinned.collect::<Vec<_>>());
         }
         let mut unplaced = Vec::new();
         let mut placed_bound = 0;
         for task in bound {
-            let home = homes.of_task(&task).filter(|_| is_free(&task));
-            let node = self.index(home.unwrap_or(&task.node_id));
+            let volume_node = affinity.node_for(&task).filter(|_| is_free(&task));
+            let node = self.index(volume_node.unwrap_or(&task.node_id));
             let of_service = self.services.get(&key.0);
             let of_service = of_service.and_then(|info| info.active.get(&node)).copied();
             match needs.room(&self.nodes[node as usize], of_service.unwrap_or(0)) {
@@ -480,16 +480,16 @@ impl Scheduler {
                     continue;
                 }
                 Ok(_) => {
-                    let sentence = explain::sentence(&needs, &Tally::new());
-                    explain_to(&task, sentence, now, &mut pass.groups);
+                    let error = explain::message(&needs, &Tally::new());
+                    explain_to(&task, error, now, &mut pass.groups);
                 }
                 Err(obstacle) => {
                     let tally = Tally::from([(obstacle, 1)]);
-                    let mut sentence = explain::sentence(&needs, &tally);
-                    if let Some(home) = home {
-                        sentence = explain::at_home(state, home, &sentence);
+                    let mut error = explain::message(&needs, &tally);
+                    if let Some(volume_node) = volume_node {
+                        error = explain::with_volume_node(state, volume_node, &error);
                     }
-                    explain_to(&task, sentence, now, &mut pass.groups);
+                    explain_to(&task, error, now, &mut pass.groups);
                 }
             }
             unplaced.push(task);
@@ -503,11 +503,11 @@ impl Scheduler {
             self.assign(key, &needs, state, task, node, pass);
         }
         if placed < free.len() {
-            // Explained after placing: what is full now is an obstacle.
+            // Explain after placing, so that nodes that just filled up count as obstacles.
             let tally = self.tally(&key.0, &needs);
-            let sentence = explain::sentence(&needs, &tally);
+            let error = explain::message(&needs, &tally);
             for task in &free[placed..] {
-                explain_to(task, sentence.clone(), now, &mut pass.groups);
+                explain_to(task, error.clone(), now, &mut pass.groups);
             }
         }
         let full = placed < free.len();
@@ -526,7 +526,7 @@ impl Scheduler {
         }
     }
 
-    /// Nodes for up to `count` tasks that ask for `needs`, one per task.
+    /// Chooses a node for each of up to `count` tasks with these requirements.
     pub(crate) fn choose(
         &mut self,
         service: &ServiceId,
@@ -562,7 +562,7 @@ impl Scheduler {
         std::iter::from_fn(|| tree.take()).take(count).collect()
     }
 
-    /// Per node: the service's tasks, and its recent failures there.
+    /// Returns the service's task count and recent failure count for each node.
     fn counts(&mut self, service: &ServiceId, now: Duration) -> (Vec<u32>, Vec<u32>) {
         let mut of_service = vec![0; self.nodes.len()];
         let mut failing = vec![0; self.nodes.len()];
@@ -571,12 +571,12 @@ impl Scheduler {
                 of_service[node as usize] = count;
             }
             while let Some((_, at)) = info.failures.front()
-                && now.saturating_sub(*at) > FAILURES_COUNT
+                && now.saturating_sub(*at) > FAILURE_WINDOW
             {
                 info.failures.pop_front();
             }
             for (node, at) in &info.failures {
-                if now.saturating_sub(*at) <= FAILURES_COUNT {
+                if now.saturating_sub(*at) <= FAILURE_WINDOW {
                     failing[*node as usize] += 1;
                 }
             }
@@ -602,7 +602,8 @@ impl Scheduler {
         tally
     }
 
-    /// Counts at once, so that the next task sees it. Taking it off the group's count is the caller's.
+    /// Assigns a task and reserves its resources at once, so that the next task sees them. The
+    /// caller must decrement the group's `live` count.
     fn assign(
         &mut self,
         key: &GroupKey,
@@ -619,7 +620,7 @@ impl Scheduler {
             state.node(&chosen.id).is_some(),
             "the mirror follows the state"
         );
-        // There was room for it.
+        // The filter has checked that enough are free.
         let in_use = &self.nodes[node as usize].generic;
         let generic = in_use.choose(chosen, &needs.generic).unwrap_or_default();
         let version = task.meta.as_ref().and_then(|meta| meta.version);
@@ -647,7 +648,7 @@ impl Scheduler {
 
 #[cfg(test)]
 impl Scheduler {
-    /// What is left of a node, and who is on it.
+    /// Describes a node's free resources and tasks.
     pub(crate) fn describe(&self, id: &str) -> String {
         let Some(&at) = self.by_id.get(id) else {
             return "unknown".to_owned();
@@ -665,10 +666,10 @@ impl Scheduler {
     }
 }
 
-/// Says why no node takes the task, unless it says so already.
-fn explain_to(task: &Task, sentence: String, now: Duration, out: &mut Vec<ActionGroup>) {
+/// Writes the reason why no node can run the task to its status, unless it is already there.
+fn explain_to(task: &Task, error: String, now: Duration, out: &mut Vec<ActionGroup>) {
     let status = task.status.clone().unwrap_or_default();
-    if status.err == sentence {
+    if status.err == error {
         return;
     }
     let known = status
@@ -681,11 +682,11 @@ fn explain_to(task: &Task, sentence: String, now: Duration, out: &mut Vec<Action
     let explained = Task {
         spec: None,
         status: Some(TaskStatus {
-            err: sentence.clone(),
+            err: error.clone(),
             reason: Some(Reason {
                 code: NO_SUITABLE_NODE.to_owned(),
                 object: String::new(),
-                message: sentence,
+                message: error,
                 since: Some(since),
             }),
             ..status
@@ -703,7 +704,7 @@ fn update_task(task: Task) -> StoreAction {
     }
 }
 
-/// Whether the task waits just as it was queued.
+/// Whether the queue entry is the current version of a pending task.
 fn waits(tasks: &HashMap<TaskId, TaskSeen>, queued: &Arc<Task>) -> bool {
     match tasks.get(queued.id.as_str()) {
         Some(TaskSeen::Waiting(seen)) => Arc::ptr_eq(seen, queued),
@@ -721,7 +722,7 @@ fn is_active(task: &Task) -> bool {
     task.desired_state() <= TaskState::Running
 }
 
-/// Any node will do, and not the one that a global service's task is made for.
+/// Whether the task may run on any node, unlike a global service's task.
 fn is_free(task: &Task) -> bool {
     if Bug::PlacedTwice.is_back() && task.slot != 0 {
         return true;

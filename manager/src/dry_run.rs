@@ -1,6 +1,6 @@
-//! The managers' own decisions on a copy of the state, with agents that do at once what they are told.
+//! Dry runs: the real orchestrator and scheduler on a copy of the state, with simulated agents.
 //!
-//! For people who ask what would happen, and for tests of the decisions. Pure: time passes when it is told to.
+//! Used for what-if queries and in tests. Pure: time advances only on request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,25 +18,25 @@ use crate::leader::ActionGroup;
 use crate::orchestrator;
 use crate::scheduler::Scheduler;
 
-/// Rounds in which the managers must come to rest; with tasks by the thousand they need one for each part.
+/// Maximum number of rounds until the managers are idle. Thousands of tasks take several passes.
 const ROUNDS_MAX: usize = 1000;
 
-/// What the agent of a task does next; `None` = nothing.
-pub type Next<'a> = &'a dyn Fn(&Task) -> Option<TaskState>;
+/// A simulated agent: returns a task's next state, or `None` if it stays.
+pub type SimulatedAgent<'a> = &'a dyn Fn(&Task) -> Option<TaskState>;
 
-/// A cluster that is only computed.
+/// A simulated cluster.
 #[derive(Debug)]
-pub struct Rehearsal {
+pub struct DryRun {
     pub(crate) state: State,
     pub(crate) now: Duration,
     pub(crate) scheduler: Scheduler,
     ids: u64,
-    /// The earliest time at which a service wants to be looked at again.
+    /// The earliest time at which a service needs another decision.
     pub(crate) wake_at: Option<Duration>,
 }
 
-impl Rehearsal {
-    /// Goes on from `state` at `now`, since the Unix epoch.
+impl DryRun {
+    /// Starts from `state` at the time `now` since the Unix epoch.
     #[must_use]
     pub fn new(state: State, now: Duration) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl Rehearsal {
         }
     }
 
-    /// What there is now.
+    /// Returns the current simulated state.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
@@ -57,7 +57,7 @@ impl Rehearsal {
     /// Applies the actions as one transaction.
     ///
     /// # Errors
-    /// Apply refuses them; nothing is changed.
+    /// Fails, changing nothing, if apply rejects the actions.
     pub fn write(&mut self, actions: impl IntoIterator<Item = StoreAction>) -> Result<(), String> {
         let transaction = Transaction {
             actions: actions.into_iter().collect(),
@@ -72,7 +72,7 @@ impl Rehearsal {
         Ok(())
     }
 
-    /// One look of the orchestrator at every service.
+    /// Runs the orchestrator once for every service.
     pub(crate) fn orchestrate(&mut self) -> Vec<ActionGroup> {
         let mut services: BTreeSet<String> = self.state.services().map(|s| s.id.clone()).collect();
         for task in self.state.tasks() {
@@ -88,7 +88,7 @@ impl Rehearsal {
                 loop {
                     *ids += 1;
                     let id = format!("t{ids:05}");
-                    // The state may come from another rehearsal.
+                    // The state may come from another dry run.
                     if state.task(&id).is_none() {
                         return TaskId::from(id);
                     }
@@ -101,11 +101,11 @@ impl Rehearsal {
         groups
     }
 
-    /// The managers decide until there is nothing left to decide.
+    /// Runs the orchestrator and scheduler until they are idle.
     ///
     /// # Errors
-    /// They never come to rest.
-    pub fn managers(&mut self) -> Result<(), String> {
+    /// Fails if apply rejects a decision, or if they never become idle.
+    pub fn run_managers(&mut self) -> Result<(), String> {
         for _ in 0..ROUNDS_MAX {
             let mut quiet = true;
             for group in self.orchestrate() {
@@ -121,14 +121,14 @@ impl Rehearsal {
                 return Ok(());
             }
         }
-        Err("the managers never come to rest".to_owned())
+        Err("the simulation does not converge".to_owned())
     }
 
-    /// Every agent that is reachable takes its tasks one step further. `true` if any did.
+    /// Advances the tasks of every ready node by one step. Returns whether any task advanced.
     ///
     /// # Errors
-    /// Apply refuses a report.
-    pub fn agents(&mut self, next: Next<'_>) -> Result<bool, String> {
+    /// Fails if apply rejects a report.
+    pub fn step_agents(&mut self, next: SimulatedAgent<'_>) -> Result<bool, String> {
         let ready = |task: &Task| {
             let node = self.state.node(&task.node_id);
             let status = node.and_then(|node| node.status.as_ref());
@@ -143,10 +143,10 @@ impl Rehearsal {
         Ok(!steps.is_empty())
     }
 
-    /// An agent reports a state of its task.
+    /// Reports a task's state as its agent would.
     ///
     /// # Errors
-    /// Apply refuses it.
+    /// Fails if apply rejects the report.
     pub fn report(&mut self, task_id: &str, state: TaskState) -> Result<(), String> {
         let exited = state == TaskState::Failed;
         let status = TaskStatus {
@@ -171,23 +171,23 @@ impl Rehearsal {
         }])
     }
 
-    /// Managers and agents, without time passing, until nothing moves.
+    /// Runs managers and agents until nothing changes, without advancing the time.
     ///
     /// # Errors
-    /// As for [`Rehearsal::managers`].
-    pub fn settle(&mut self, next: Next<'_>) -> Result<(), String> {
-        self.managers()?;
-        while self.agents(next)? {
-            self.managers()?;
+    /// Fails if [`Self::run_managers`] or [`Self::step_agents`] does.
+    pub fn settle(&mut self, next: SimulatedAgent<'_>) -> Result<(), String> {
+        self.run_managers()?;
+        while self.step_agents(next)? {
+            self.run_managers()?;
         }
         Ok(())
     }
 
-    /// Settles again and again while time passes.
+    /// Advances the time by `span`, settling at each timer.
     ///
     /// # Errors
-    /// As for [`Rehearsal::managers`].
-    pub fn settle_for(&mut self, span: Duration, next: Next<'_>) -> Result<(), String> {
+    /// Fails if [`Self::settle`] does.
+    pub fn settle_for(&mut self, span: Duration, next: SimulatedAgent<'_>) -> Result<(), String> {
         let until = self.now + span;
         self.settle(next)?;
         while let Some(at) = self.wake_at
@@ -201,9 +201,9 @@ impl Rehearsal {
     }
 }
 
-/// What an agent does with a task that gives it no trouble.
+/// Returns the task's next state on an agent where nothing fails.
 #[must_use]
-pub fn without_trouble(task: &Task) -> Option<TaskState> {
+pub fn healthy_agent(task: &Task) -> Option<TaskState> {
     let state = task.state();
     if is_terminal(state) || state < TaskState::Assigned {
         return None;

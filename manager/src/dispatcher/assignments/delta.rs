@@ -1,0 +1,233 @@
+//! Computes how a batch of store changes affects tasks and network tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use swarm_proto::v1::assignment_change::Change as Kind;
+use swarm_proto::v1::{AssignmentChange, EndpointKey, Node, ServiceKey, Task};
+use swarm_proto::{NetworkId, NodeId, ServiceId, TaskId};
+use swarm_store::{Change, Event, State};
+
+use super::encode::CommonChanges;
+use super::rows::{endpoint_at, ingress_of_node, node_fields, service_at};
+use super::{change, is_assigned, networks_of};
+
+/// A node's task before and after a change; `None` means not assigned.
+pub(super) type TaskChange = (Option<Arc<Task>>, Option<Arc<Task>>);
+
+/// A node's ingress network before and after a change.
+pub(super) type IngressChange = (Option<NetworkId>, Option<NetworkId>);
+
+/// Each task before the first and after the last of several changes.
+pub(super) type TaskChanges = BTreeMap<TaskId, TaskChange>;
+
+/// Merges a later change of a task into `changes`.
+pub(super) fn merge(changes: &mut TaskChanges, id: TaskId, old: &Option<Arc<Task>>, new: &Option<Arc<Task>>) {
+    let known = changes.entry(id);
+    let known = known.or_insert_with(|| (old.clone(), None));
+    known.1.clone_from(new);
+}
+
+/// The key of a table row, or of the network itself. Changes are sent in this order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Row {
+    Network,
+    Service(ServiceId),
+    Endpoint(TaskId),
+}
+
+/// The rows that may have changed, by network.
+pub(super) type Rows = BTreeMap<NetworkId, BTreeSet<Row>>;
+
+/// The effect of a batch of store changes on assignments, computed once for all nodes.
+#[derive(Debug)]
+pub struct Delta {
+    pub(super) next: Arc<State>,
+    /// The changed tasks of each node.
+    pub(super) tasks: BTreeMap<NodeId, Vec<TaskChange>>,
+    /// Nodes that join or leave the ingress network.
+    pub(super) ingress: BTreeMap<NodeId, IngressChange>,
+    /// The changes to each network and its rows.
+    pub(super) tables: BTreeMap<NetworkId, CommonChanges>,
+    /// The keys of the rows in `tables`.
+    pub(super) rows: Rows,
+}
+
+impl Delta {
+    /// Computes the delta of `changes`, which follow `prior`. Returns `None` if there are none.
+    #[must_use]
+    pub fn new(prior: &State, changes: &[Change]) -> Option<Self> {
+        let next = changes.last()?.state.clone();
+        let mut tasks = TaskChanges::new();
+        let mut rows = Rows::new();
+        let mut touch = |network: NetworkId, row: Row| {
+            rows.entry(network).or_default().insert(row);
+        };
+        let mut nodes = BTreeSet::new();
+        if prior.publishes() != next.publishes() {
+            nodes.extend(
+                prior
+                    .nodes()
+                    .chain(next.nodes())
+                    .map(|node| node.id.as_str()),
+            );
+        }
+        for event in changes.iter().flat_map(|change| change.events.iter()) {
+            match event {
+                Event::Task { old, new } => {
+                    merge(&mut tasks, TaskId::from(event.id()), old, new);
+                    for task in old.iter().chain(new) {
+                        networks_of(task).for_each(|n| touch(n, Row::Endpoint((&task.id).into())));
+                    }
+                }
+                Event::Service { old, new } => {
+                    for service in old.iter().chain(new) {
+                        let spec = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+                        let named = spec.into_iter().flat_map(|spec| &spec.networks);
+                        let endpoint = service.endpoint.iter();
+                        let ingress = endpoint.map(|endpoint| &endpoint.ingress_network);
+                        let ingress = ingress.filter(|network| !network.is_empty());
+                        for on in named.map(|network| &network.target).chain(ingress) {
+                            touch(on.into(), Row::Service((&service.id).into()));
+                        }
+                    }
+                }
+                Event::Network { old, new } => {
+                    for network in old.iter().chain(new) {
+                        touch((&network.id).into(), Row::Network);
+                    }
+                }
+                Event::Node { old, new } => {
+                    nodes.insert(event.id());
+                    for place in old
+                        .iter()
+                        .chain(new)
+                        .filter_map(|node| node.ingress.as_ref())
+                    {
+                        touch((&place.network_id).into(), Row::Endpoint(event.id().into()));
+                    }
+                    let place =
+                        |node: &Node| [false, true].map(|encrypted| node_fields(node, encrypted));
+                    if old.as_deref().map(place) == new.as_deref().map(place) {
+                        continue;
+                    }
+                    for task in next.tasks_on_node(event.id()) {
+                        networks_of(task).for_each(|n| touch(n, Row::Endpoint((&task.id).into())));
+                    }
+                }
+                Event::Cluster { .. }
+                | Event::Secret { .. }
+                | Event::Config { .. }
+                | Event::ClusterContainer { .. }
+                | Event::StackRevision { .. }
+                | Event::StagedPart { .. } => {}
+            }
+        }
+        let mut by_node: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        for (before, after) in tasks.into_values() {
+            let before = before.filter(|task| is_assigned(task));
+            let after = after.filter(|task| is_assigned(task));
+            let node = |task: &Option<Arc<Task>>| Some(NodeId::from(&task.as_ref()?.node_id));
+            match (node(&before), node(&after)) {
+                (None, None) => {}
+                (Some(node), None) | (None, Some(node)) => {
+                    by_node.entry(node).or_default().push((before, after));
+                }
+                (Some(old), Some(new)) if old == new => {
+                    by_node.entry(new).or_default().push((before, after));
+                }
+                // Tasks never move, but the ID may have been reused in between.
+                (Some(old), Some(new)) => {
+                    by_node.entry(old).or_default().push((before, None));
+                    by_node.entry(new).or_default().push((None, after));
+                }
+            }
+        }
+        let mut ingress = BTreeMap::new();
+        for node in nodes {
+            let change = (ingress_of_node(prior, node), ingress_of_node(&next, node));
+            if change.0 != change.1 {
+                ingress.insert(NodeId::from(node), change);
+            }
+        }
+        let mut tables = BTreeMap::new();
+        rows.retain(|network, rows| {
+            let changes = table_changes(prior, &next, network, rows);
+            if !changes.is_empty() {
+                tables.insert(network.clone(), CommonChanges::new(&changes));
+            }
+            !changes.is_empty()
+        });
+        Some(Self {
+            next,
+            tasks: by_node,
+            ingress,
+            tables,
+            rows,
+        })
+    }
+
+    /// Returns the state after the changes.
+    #[must_use]
+    pub fn state(&self) -> &Arc<State> {
+        &self.next
+    }
+
+    /// Returns the nodes whose own tasks or ingress endpoint changed.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.tasks.keys().chain(self.ingress.keys())
+    }
+
+    /// Returns the networks whose tables changed.
+    pub fn networks(&self) -> impl Iterator<Item = &NetworkId> {
+        self.tables.keys()
+    }
+}
+
+/// Compares the given rows of a network's table between two states.
+pub(super) fn table_changes(
+    prior: &State,
+    next: &State,
+    network: &NetworkId,
+    rows: &BTreeSet<Row>,
+) -> Vec<AssignmentChange> {
+    let changed = rows.iter().filter_map(|row| match row {
+        Row::Network => {
+            let (before, after) = (prior.network(network)?, next.network(network)?);
+            (before != after).then(|| Kind::Network((**after).clone()))
+        }
+        Row::Service(id) => row_change(
+            service_at(prior, network, id),
+            service_at(next, network, id),
+            Kind::Service,
+            || {
+                Kind::RemoveService(ServiceKey {
+                    network_id: network.to_string(),
+                    service_id: id.to_string(),
+                })
+            },
+        ),
+        Row::Endpoint(id) => row_change(
+            endpoint_at(prior, network, id),
+            endpoint_at(next, network, id),
+            Kind::Endpoint,
+            || {
+                Kind::RemoveEndpoint(EndpointKey {
+                    network_id: network.to_string(),
+                    task_id: id.to_string(),
+                })
+            },
+        ),
+    });
+    changed.map(change).collect()
+}
+
+/// Returns the upsert or removal that turns `before` into `after`, if they differ.
+fn row_change<R: PartialEq>(
+    before: Option<R>,
+    after: Option<R>,
+    is: fn(R) -> Kind,
+    is_gone: impl FnOnce() -> Kind,
+) -> Option<Kind> {
+    (before != after).then(|| after.map_or_else(is_gone, is))
+}

@@ -1,0 +1,180 @@
+//! Lets a node that missed several deltas catch up with a single one.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+
+use swarm_proto::{NetworkId, NodeId, TaskId};
+use swarm_store::State;
+
+use super::delta::{Delta, Row, Rows, TaskChange, TaskChanges, merge, table_changes};
+use super::encode::CommonChanges;
+use super::node::NodeAssignments;
+use super::rows::{ingress_of_node, nodes_on};
+
+/// Maximum number of row keys in a [`Journal`]. Each takes about 100 bytes.
+const JOURNAL_ROWS: usize = 50_000;
+
+/// The keys of recently changed rows, from which a node that missed several deltas catches up in
+/// one update. The cost depends only on the node's own tasks and networks.
+#[derive(Debug)]
+pub struct Journal {
+    /// The changed rows of each delta, by the index of its resulting state, in ascending order.
+    entries: VecDeque<(u64, Rows)>,
+    /// The number of rows in `entries`.
+    rows: usize,
+    rows_max: usize,
+    /// The index after which `entries` is complete.
+    since: u64,
+    /// Cached table changes up to the newest state, by starting index and network.
+    made: HashMap<(u64, NetworkId), Option<CommonChanges>>,
+}
+
+impl Default for Journal {
+    fn default() -> Self {
+        Self::with_capacity(JOURNAL_ROWS)
+    }
+}
+
+impl Journal {
+    /// Creates a journal that keeps at most `rows` row keys.
+    #[must_use]
+    pub fn with_capacity(rows: usize) -> Self {
+        Self {
+            entries: VecDeque::new(),
+            rows: 0,
+            rows_max: rows,
+            since: 0,
+            made: HashMap::new(),
+        }
+    }
+
+    /// Records a delta that starts from `prior`. Every delta must be pushed, in order.
+    pub fn push(&mut self, prior: &State, delta: &Delta) {
+        self.made.clear();
+        for (network, table) in &delta.tables {
+            let key = (prior.index(), network.clone());
+            self.made.insert(key, Some(table.clone()));
+        }
+        if delta.rows.is_empty() {
+            return;
+        }
+        self.rows += rows_in(&delta.rows);
+        self.entries
+            .push_back((delta.next.index(), delta.rows.clone()));
+        while self.rows > self.rows_max
+            && let Some((index, rows)) = self.entries.pop_front()
+        {
+            self.rows -= rows_in(&rows);
+            self.since = index;
+        }
+    }
+
+    /// Builds the delta that brings a node's set to `next`, the newest state that was pushed.
+    pub fn catch_up(&mut self, set: &NodeAssignments, missed: Missed, next: &Arc<State>) -> Delta {
+        let before = &missed.since;
+        let mut tasks = BTreeMap::new();
+        let own: Vec<TaskChange> = missed.own.into_values().filter(differs).collect();
+        if !own.is_empty() {
+            tasks.insert(set.node_id.clone(), own);
+        }
+        let node = &set.node_id;
+        let place = (ingress_of_node(before, node), ingress_of_node(next, node));
+        let ingress = (place.0 != place.1).then(|| (node.clone(), place));
+        let mut tables = BTreeMap::new();
+        for network in set.networks() {
+            let key = (before.index(), network.clone());
+            let rows = || self.rows_since(before, next, network);
+            let make = || {
+                let changes = table_changes(before, next, network, &rows());
+                (!changes.is_empty()).then(|| CommonChanges::new(&changes))
+            };
+            let table = match self.made.get(&key) {
+                Some(made) => made.clone(),
+                None => {
+                    let made = make();
+                    self.made.insert(key, made.clone());
+                    made
+                }
+            };
+            if let Some(table) = table {
+                tables.insert(network.clone(), table);
+            }
+        }
+        Delta {
+            next: next.clone(),
+            tasks,
+            ingress: ingress.into_iter().collect(),
+            tables,
+            // This delta is specific to one node and is never pushed.
+            rows: Rows::new(),
+        }
+    }
+
+    /// Returns all rows of a network that may have changed since `before`.
+    fn rows_since(&self, before: &State, next: &State, network: &NetworkId) -> BTreeSet<Row> {
+        if before.index() < self.since {
+            let both = [before, next].into_iter();
+            return both.flat_map(|state| all_rows(state, network)).collect();
+        }
+        let missed = self.entries.iter().rev();
+        let missed = missed.take_while(|(index, _)| *index > before.index());
+        let missed = missed.filter_map(|(_, rows)| rows.get(network));
+        missed.flatten().cloned().collect()
+    }
+}
+
+fn rows_in(rows: &Rows) -> usize {
+    rows.values().map(BTreeSet::len).sum()
+}
+
+fn all_rows(state: &State, network: &NetworkId) -> impl Iterator<Item = Row> {
+    let services = state.services_on_network(network);
+    let endpoints = state.tasks_on_network(network);
+    let nodes = nodes_on(state, network);
+    std::iter::once(Row::Network)
+        .chain(services.map(|service| Row::Service((&service.id).into())))
+        .chain(endpoints.map(|task| Row::Endpoint((&task.id).into())))
+        .chain(nodes.map(|node| Row::Endpoint((&node.id).into())))
+}
+
+fn differs(change: &TaskChange) -> bool {
+    match change {
+        (Some(old), Some(new)) => !Arc::ptr_eq(old, new),
+        (None, None) => false,
+        _ => true,
+    }
+}
+
+/// The changes to a node's tasks since the state that it last received. Stores only changed tasks,
+/// because a node may have thousands.
+#[derive(Debug)]
+pub struct Missed {
+    since: Arc<State>,
+    own: TaskChanges,
+}
+
+impl Missed {
+    /// Creates an empty record for a node whose set reflects `state`.
+    #[must_use]
+    pub fn since(state: Arc<State>) -> Self {
+        Self {
+            since: state,
+            own: TaskChanges::new(),
+        }
+    }
+
+    /// Whether any of the node's own tasks changed.
+    #[must_use]
+    pub fn own_tasks(&self) -> bool {
+        !self.own.is_empty()
+    }
+
+    /// Records a delta. Every delta that affects the node's tasks must be added, in order.
+    pub fn add(&mut self, delta: &Delta, node: &NodeId) {
+        for (old, new) in delta.tasks.get(node).into_iter().flatten() {
+            if let Some(task) = new.as_ref().or(old.as_ref()) {
+                merge(&mut self.own, TaskId::from(&task.id), old, new);
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! Builds the endpoint and service rows of a network's table from the state.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use swarm_proto::NetworkId;
+use swarm_proto::network::{
+    INGRESS_IPV6, TUNNEL_ENDPOINT, embed, is_ipv6, mesh_addr, without_prefix,
+};
+use swarm_proto::v1::assignment_change::Change as Kind;
+use swarm_proto::v1::{
+    AssignmentChange, Endpoint, EndpointEntry, Network, NetworkSpec, Node, Peer, PortConfig,
+    PublishMode, Service, ServiceEntry, Task, TaskState,
+};
+use swarm_store::State;
+
+use super::{change, is_assigned};
+
+/// Returns the fields that all rows of a node share: its tunnel endpoint and peer data. Returns
+/// `None` if the node has no data path address.
+pub(super) fn node_fields(node: &Node, encrypted: bool) -> Option<EndpointEntry> {
+    let known = node.description.as_ref()?;
+    if known.data_path_addr.is_empty() {
+        return None;
+    }
+    let mut vtep = known.data_path_addr.clone();
+    let mut peer = Peer {
+        hostname: known.hostname.clone(),
+        ..Peer::default()
+    };
+    if encrypted {
+        let labels = node
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.annotations.as_ref());
+        let configured = labels.and_then(|named| named.labels.get(TUNNEL_ENDPOINT));
+        // Behind NAT, the managers see a node at an address other than its own.
+        let seen = node.status.as_ref().map(|status| &status.addr);
+        let seen = seen.filter(|addr| addr.parse::<IpAddr>().is_ok_and(|addr| !addr.is_loopback()));
+        peer.tunnel_endpoints = [configured, Some(&vtep), seen]
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
+        peer.tunnel_endpoints.dedup();
+        peer.tunnel_key = known.tunnel_key.clone();
+        vtep = mesh_addr(&node.id).to_string();
+    }
+    Some(EndpointEntry {
+        node_id: node.id.clone(),
+        vtep,
+        peer: (!known.tunnel_key.is_empty()).then_some(peer),
+        ..EndpointEntry::default()
+    })
+}
+
+/// Returns the task's row in the network's table, if it has one.
+fn endpoint(state: &State, network: &Network, task: &Task) -> Option<EndpointEntry> {
+    if !is_assigned(task) {
+        return None;
+    }
+    let mut attachments = task.networks.iter();
+    let attachment = attachments.find(|attachment| attachment.network_id == network.id)?;
+    let addr = attachment.addresses.first()?;
+    let place = node_fields(
+        state.node(&task.node_id)?,
+        network.is(NetworkSpec::is_encrypted),
+    )?;
+    let mut addresses = task.networks.iter().flat_map(|other| &other.addresses);
+    // A task with an IPv6 address on any network is also published over IPv6.
+    let addr6 = match attachment.ingress
+        && (network.is(|spec| spec.ipv6) || addresses.any(|addr| is_ipv6(addr)))
+    {
+        true => embed(INGRESS_IPV6, without_prefix(addr).parse().ok()?).to_string(),
+        false => attachment.addresses.get(1).cloned().unwrap_or_default(),
+    };
+    let wanted = task.desired_state <= TaskState::Running as i32;
+    let healthy = task.status.as_ref().is_some_and(|status| status.healthy);
+    Some(EndpointEntry {
+        network_id: network.id.clone(),
+        task_id: task.id.clone(),
+        service_id: task.service_id.clone(),
+        service_name: (task.service_annotations.as_ref())
+            .map(|named| named.name.clone())
+            .unwrap_or_default(),
+        slot: task.slot,
+        addr: addr.clone(),
+        addr6,
+        aliases: attachment.aliases.clone(),
+        vni: vni_of(network, addr),
+        ready: wanted && healthy && !task.sidelined && task.state() == TaskState::Running,
+        draining: !wanted,
+        ports: match attachment.ingress {
+            true => open_ports(task.endpoint.as_ref()),
+            false => Vec::new(),
+        },
+        ..place
+    })
+}
+
+/// Returns the ingress-mode ports, which every node publishes.
+fn open_ports(endpoint: Option<&Endpoint>) -> Vec<PortConfig> {
+    let ports = endpoint.into_iter().flat_map(|endpoint| &endpoint.ports);
+    let open = ports.filter(|port| port.publish_mode() == PublishMode::Ingress);
+    open.cloned().collect()
+}
+
+/// Returns the row of the node's own endpoint on the ingress network.
+fn node_endpoint(network: &Network, node: &Node) -> Option<EndpointEntry> {
+    let place = node.ingress.as_ref()?;
+    let addr = place.addresses.first()?;
+    if place.network_id != network.id {
+        return None;
+    }
+    let labels = node
+        .spec
+        .iter()
+        .filter_map(|spec| spec.annotations.as_ref());
+    let labels = labels.flat_map(|annotations| &annotations.labels);
+    let addresses = labels.filter(|(_, value)| value.parse::<IpAddr>().is_ok());
+    Some(EndpointEntry {
+        network_id: network.id.clone(),
+        task_id: node.id.clone(),
+        addr: addr.clone(),
+        vni: vni_of(network, addr),
+        addresses: (addresses.map(|(key, value)| (key.clone(), value.clone()))).collect(),
+        ..node_fields(node, network.is(NetworkSpec::is_encrypted))?
+    })
+}
+
+/// Returns the ingress network if the node has an endpoint on it and currently needs it.
+pub(super) fn ingress_of_node(state: &State, node: &str) -> Option<NetworkId> {
+    let node = state.node(node)?;
+    let place = node.ingress.as_ref()?;
+    let level = node
+        .description
+        .as_ref()
+        .map_or(0, |known| known.feature_level);
+    (state.publishes() && level >= place.level).then(|| NetworkId::from(&place.network_id))
+}
+
+/// Returns the VNI of the subnet that contains the address.
+fn vni_of(network: &Network, addr: &str) -> u32 {
+    let Ok(addr) = without_prefix(addr).parse::<IpAddr>() else {
+        return 0;
+    };
+    let holds = |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&addr));
+    let mut subnets = network.subnets.iter();
+    let subnet =
+        subnets.find(|subnet| subnet.pool.as_ref().is_some_and(|pool| holds(&pool.subnet)));
+    subnet.map_or(0, |subnet| subnet.vni)
+}
+
+/// Returns the service's row in the network's table, if it has one.
+fn service_row(network: &str, service: &Service) -> Option<ServiceEntry> {
+    let spec = service.spec.as_ref()?;
+    let endpoint = service.endpoint.as_ref();
+    if let Some(endpoint) = endpoint.filter(|endpoint| endpoint.ingress_network == network) {
+        return Some(ServiceEntry {
+            network_id: network.to_owned(),
+            service_id: service.id.clone(),
+            name: spec.name().to_owned(),
+            ports: open_ports(Some(endpoint)),
+            ..ServiceEntry::default()
+        });
+    }
+    let mut attachments = spec.task.iter().flat_map(|task| &task.networks);
+    let attachment = attachments.find(|attachment| attachment.target == network)?;
+    let vips = endpoint
+        .into_iter()
+        .flat_map(|endpoint| &endpoint.virtual_ips);
+    let mut vips = vips
+        .filter(|vip| vip.network_id == network)
+        .map(|vip| without_prefix(&vip.addr).to_owned());
+    Some(ServiceEntry {
+        network_id: network.to_owned(),
+        service_id: service.id.clone(),
+        name: spec
+            .annotations
+            .as_ref()
+            .map_or_else(String::new, |named| named.name.clone()),
+        vip: vips.next().unwrap_or_default(),
+        vip6: vips.next().unwrap_or_default(),
+        aliases: attachment.aliases.clone(),
+        ports: Vec::new(),
+    })
+}
+
+/// Returns the endpoint row of the task or node with this ID.
+pub(super) fn endpoint_at(state: &State, network: &str, id: &str) -> Option<EndpointEntry> {
+    let network = state.network(network)?;
+    match state.task(id) {
+        Some(task) => endpoint(state, network, task),
+        None => node_endpoint(network, state.node(id)?),
+    }
+}
+
+pub(super) fn service_at(state: &State, network: &str, service: &str) -> Option<ServiceEntry> {
+    service_row(network, state.service(service)?)
+}
+
+/// Returns the network and all its rows.
+pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange> {
+    let Some(object) = state.network(network) else {
+        return Vec::new();
+    };
+    let services = state.services_on_network(network);
+    let services = services.filter_map(|service| service_row(network, service));
+    let endpoints = state.tasks_on_network(network);
+    let endpoints = endpoints.filter_map(|task| endpoint(state, object, task));
+    let nodes = nodes_on(state, network).filter_map(|node| node_endpoint(object, node));
+    std::iter::once(Kind::Network((**object).clone()))
+        .chain(services.map(Kind::Service))
+        .chain(endpoints.map(Kind::Endpoint))
+        .chain(nodes.map(Kind::Endpoint))
+        .map(change)
+        .collect()
+}
+
+/// Returns the nodes that may have their own endpoint on the network: all, for the ingress network.
+pub(super) fn nodes_on<'a>(state: &'a State, network: &str) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+    let is_ingress = state.ingress_network() == Some(network);
+    state.nodes().filter(move |_| is_ingress)
+}

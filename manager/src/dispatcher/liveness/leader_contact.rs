@@ -1,0 +1,63 @@
+//! Tracks whether a leader accepts this manager's liveness reports.
+
+use std::time::{Duration, Instant};
+
+/// Heartbeat periods without an accepted report after which contact is uncertain.
+pub(super) const UNCERTAIN_AFTER: f64 = 1.5;
+/// Periods after which contact is lost. Agents need the rest of the three-period grace to
+/// reconnect.
+pub(super) const LOST_AFTER: f64 = 2.5;
+
+/// A manager's contact with the leader, on which its agents' heartbeats depend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeaderContact {
+    /// The leader accepts the manager's reports.
+    Connected,
+    /// No recent report was accepted. Only a few agents are told, and soon find another manager if
+    /// there is one. Most likely this manager or the leader is merely busy, and thousands of
+    /// reconnects would overload the others.
+    Uncertain,
+    /// Contact is lost; all agents should use another manager.
+    Lost,
+}
+
+/// The history of accepted reports, from which the [`LeaderContact`] is derived.
+#[derive(Debug)]
+pub(super) struct ContactTracker {
+    pub(super) began: Instant,
+    /// When a leader last accepted a report, and whether that leader was this manager.
+    pub(super) accepted: Option<(Instant, bool)>,
+}
+
+impl ContactTracker {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            began: now,
+            accepted: None,
+        }
+    }
+
+    pub(super) fn accepted(&mut self, now: Instant, by_itself: bool) {
+        self.accepted = Some((now, by_itself));
+    }
+
+    /// Returns the time since a leader last accepted a report.
+    pub(super) fn gap(&self, now: Instant) -> Option<Duration> {
+        let (at, _) = self.accepted?;
+        Some(now.saturating_duration_since(at))
+    }
+
+    /// Classifies the contact after a failed report. `another_leads` is whether another manager is
+    /// known to be the leader.
+    pub(super) fn leader_contact(&self, now: Instant, period: Duration, another_leads: bool) -> LeaderContact {
+        let (since, led) = self.accepted.unwrap_or((self.began, false));
+        let exceeds = |periods: f64| now >= since + period.mul_f64(periods);
+        // A leader that lost its quorum has already waited long enough before stepping down.
+        let deposed = led && !another_leads;
+        match () {
+            () if exceeds(LOST_AFTER) => LeaderContact::Lost,
+            () if deposed || exceeds(UNCERTAIN_AFTER) => LeaderContact::Uncertain,
+            () => LeaderContact::Connected,
+        }
+    }
+}
