@@ -61,7 +61,7 @@ pub struct Bootstrap {
 
 impl fmt::Debug for Bootstrap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Founding({})", self.node_id)
+        write!(f, "Bootstrap({})", self.node_id)
     }
 }
 
