@@ -1,7 +1,7 @@
-//! The seam to containers.
+//! The container runtime: the [`Runtime`] trait and its implementations.
 //!
-//! Small idempotent steps; "already done" is success. Containers outlive the
-//! agent: [`Runtime::list`] finds them again after a restart.
+//! Operations are small and idempotent: "already done" is success. Containers outlive the agent;
+//! [`Runtime::list`] finds them again after a restart.
 
 mod attach;
 mod cgroup;
@@ -15,20 +15,20 @@ pub mod fuzzing;
 mod http;
 mod images;
 mod limits;
-mod listens;
+mod signal_readiness;
 mod logs;
 mod oci;
-pub mod personal;
+pub mod standalone;
 mod shim;
 mod spec;
 mod stats;
 pub(crate) mod tree;
 
-pub use images::people;
+pub use images::service as image_service;
 pub use images::pull::ImageLimits;
 pub use logs::file::LogLimits;
 pub use oci::{OciEngine, OciRuntime, RuntimeConfig};
-pub use shim::container::reexec;
+pub use shim::reexec::reexec;
 pub(crate) use spec::bundle::parse_signal;
 pub use spec::bundle::{MASKED_PATHS, READONLY_PATHS};
 
@@ -46,32 +46,33 @@ use swarm_proto::v1::{
 
 use crate::owner::Owner;
 
-/// Everything needed to make one container. Its ID is its owner's.
+/// The configuration of one container. The container's ID is the ID of its owner.
 #[derive(Clone, Debug)]
 pub struct ContainerConfig {
-    /// Whose it is.
+    /// The task or standalone container that this container belongs to.
     pub owner: Owner,
-    /// "web.1.<task id>"
+    /// The container name, such as `web.1.<task id>`.
     pub name: String,
-    /// What the user asked for.
+    /// The container spec supplied by the user.
     pub spec: ContainerSpec,
     /// Limits (reservations only matter to the scheduler).
     pub resources: ResourceRequirements,
-    /// What it has of its host beyond that.
+    /// Host-level options, such as privileges, devices and shared namespaces.
     pub host: HostOptions,
-    /// What becomes of its output; absent = as on this node.
+    /// The log driver; `None` uses the node's default.
     pub log: Option<LogDriver>,
-    /// Host name inside, if the spec has none: the first 12 characters of its ID.
+    /// The hostname to use if the spec sets none: the first 12 characters of the container ID.
     pub hostname: String,
-    /// Namespace file that the container joins; empty for the host's network.
+    /// The network namespace file that the container joins; empty for host networking.
     pub netns: PathBuf,
     /// Complete contents of /etc/hosts.
     pub etc_hosts: String,
     /// Complete contents of /etc/resolv.conf.
     pub resolv_conf: String,
-    /// Files that no disk keeps.
+    /// Secrets and configs, which are never written to disk.
     pub files: Vec<ContainerFile>,
-    /// Paths in the image, and directories of this node that get what is there if they are empty.
+    /// Volumes to populate from the image if they are empty, as pairs of a path in the image and a
+    /// directory on this node.
     pub filled: Vec<(String, PathBuf)>,
 }
 
@@ -85,18 +86,18 @@ impl ContainerConfig {
     }
 }
 
-/// A file of a container that is in memory only. It cannot be written to.
+/// A read-only, in-memory file of a container: a secret or a config.
 #[derive(Clone)]
 pub struct ContainerFile {
     /// Absolute path in the container.
     pub target: String,
-    /// Its owner.
+    /// User ID of the file's owner.
     pub uid: u32,
-    /// Its group.
+    /// Group ID of the file.
     pub gid: u32,
-    /// Its permissions.
+    /// Permission bits.
     pub mode: u32,
-    /// What is in it. Never shown.
+    /// The contents. Omitted from `Debug` output.
     pub data: Bytes,
 }
 
@@ -109,72 +110,74 @@ impl std::fmt::Debug for ContainerFile {
 /// A container as found on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
-    /// Whose it is.
+    /// The task or standalone container that this container belongs to.
     pub owner: Owner,
-    /// How far it is.
+    /// The current lifecycle state.
     pub state: ContainerState,
-    /// The stop grace period that it was created with; the default if its record has none.
+    /// The stop grace period that the container was created with, or the default if its record has
+    /// none.
     pub stop_grace: Duration,
 }
 
-/// The life of a container.
+/// The lifecycle state of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerState {
-    /// Made, not started.
+    /// Created but not started.
     Created,
-    /// Its first process runs.
+    /// The container's init process is running.
     Running {
-        /// In the host's PID namespace.
+        /// PID of the init process in the host's PID namespace.
         pid: i32,
     },
-    /// It has ended.
+    /// The container has exited.
     Exited(Exit),
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// 128 + signal when a signal ended it.
+    /// The exit code; 128 plus the signal number if a signal killed the container.
     pub code: i32,
-    /// The kernel ended it for its memory limit.
+    /// Whether the kernel's OOM killer killed a process of the container.
     pub oom_killed: bool,
 }
 
-/// What went wrong with a container or an image.
+/// An error from a container or image operation.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// The registry answers that there is no such image. Trying again on this node is useless.
+    /// The image does not exist. Retrying on this node cannot succeed.
     #[error("no such image: {image}")]
     NoSuchImage {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         image: String,
     },
-    /// Pulling failed for another reason; may be tried again.
+    /// The pull failed for another reason and may be retried.
     #[error("cannot pull {image}: {reason}")]
     Pull {
-        /// As the user wrote it.
+        /// The image reference as the user wrote it.
         image: String,
-        /// What the registry or the network said.
+        /// The registry or network error.
         reason: String,
     },
     /// The container's configuration cannot work on this node.
     #[error("{0}")]
     InvalidConfig(String),
-    /// There is no such container here.
+    /// The container does not exist on this node.
     #[error("no container for {}", .0.in_words())]
     NotFound(Owner),
-    /// It cannot be done while things are as they are: an image is in use, a container does not run.
+    /// The operation conflicts with the current state: for example, an image is in use or a
+    /// container is not running.
     #[error("{0}")]
     Conflict(String),
-    /// There is nothing at this path in the container.
+    /// The path does not exist in the container.
     #[error("{0}")]
     NoSuchPath(String),
-    /// Anything else, with the step that failed.
+    /// Any other failure.
     #[error("{step}: {reason}")]
     Failed {
-        /// What was tried: "mount overlay".
+        /// The step that failed, such as "mount overlay".
         step: &'static str,
-        /// What happened.
+        /// The cause of the failure.
         reason: String,
     },
 }
@@ -187,27 +190,27 @@ impl RuntimeError {
     }
 }
 
-/// One piece of a container's output.
+/// One line, or partial line, of a container's output.
 #[derive(Clone, Debug)]
 pub struct LogLine {
-    /// Standard error instead of standard output.
+    /// Whether the line came from standard error rather than standard output.
     pub stderr: bool,
-    /// When it was read from the container, nanoseconds since 1970.
+    /// The time the line was read from the container, in nanoseconds since the Unix epoch.
     pub time_nanos: i128,
-    /// A line with its newline, or a piece of a longer one (at most 16 KiB).
+    /// A line with its newline, or a fragment of a longer line (at most 16 KiB).
     pub data: Bytes,
 }
 
-/// Which lines of a log to read.
+/// Options that select which lines of a log to read.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LogOptions {
-    /// Go on with new lines until the container has ended.
+    /// Whether to keep streaming new lines until the container exits.
     pub follow: bool,
-    /// The last lines only.
+    /// The number of lines to return from the end of the log; `None` returns all.
     pub tail: Option<u64>,
-    /// Nothing before this, nanoseconds since 1970.
+    /// Inclusive start time, in nanoseconds since the Unix epoch.
     pub since_nanos: Option<i128>,
-    /// Nothing from this time on, nanoseconds since 1970; the stream ends there.
+    /// Exclusive end time, in nanoseconds since the Unix epoch. The stream ends there.
     pub until_nanos: Option<i128>,
 }
 
@@ -219,113 +222,118 @@ pub type LogStream = Pin<Box<dyn Stream<Item = Result<LogLine, RuntimeError>> + 
 pub struct ExecConfig {
     /// Program and arguments.
     pub command: Vec<String>,
-    /// Added to the container's.
+    /// Environment variables, added to those of the container.
     pub env: Vec<String>,
-    /// Other than the container's.
+    /// The user to run as; empty uses the container's user.
     pub user: String,
-    /// Other than the container's.
+    /// The working directory; empty uses the container's.
     pub dir: String,
-    /// With a terminal of this size (rows, columns).
+    /// The terminal size as (rows, columns); `None` allocates no terminal.
     pub tty: Option<(u16, u16)>,
-    /// It may do what root of the host may.
+    /// Whether the process gets all capabilities and runs unconfined.
     pub privileged: bool,
-    /// It has no input, nobody sees its output, and it goes on when its session is dropped or the agent ends.
+    /// Whether the process is detached: it has no input, its output is discarded, and it keeps
+    /// running after its session is dropped or the agent exits.
     pub detached: bool,
 }
 
-/// To a process that runs in a container.
+/// A message to a process in a container.
 #[derive(Clone, Debug)]
 pub enum ExecInput {
-    /// Bytes for its standard input.
+    /// Bytes for standard input.
     Stdin(Bytes),
-    /// No more input.
+    /// End of standard input.
     Close,
-    /// New size of its terminal (rows, columns).
+    /// The new terminal size as (rows, columns).
     Resize(u16, u16),
 }
 
-/// From a process that runs in a container.
+/// A message from a process in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExecOutput {
-    /// From its standard output (or its terminal).
+    /// Bytes from standard output, or from the terminal.
     Stdout(Bytes),
-    /// From its standard error.
+    /// Bytes from standard error.
     Stderr(Bytes),
-    /// It has ended; nothing follows.
+    /// The exit code. Always the last message.
     Exit(i32),
 }
 
-/// A process that runs in a container. Dropping it kills the process, unless that is detached or the container's first.
+/// The streams of a process in a container. Dropping the session kills the process, unless the
+/// process is detached or is the container's init process.
 pub struct ExecSession {
-    /// In the host's PID namespace; 0 if it does not run (yet).
+    /// PID in the host's PID namespace; 0 if the process is not running (yet).
     pub pid: i32,
-    /// Bounded.
+    /// Bounded channel for the process's input.
     pub input: tokio::sync::mpsc::Sender<ExecInput>,
-    /// Bounded.
+    /// Bounded channel for the process's output.
     pub output: tokio::sync::mpsc::Receiver<ExecOutput>,
 }
 
-/// Makes and runs containers.
+/// A container runtime: pulls images, and creates and runs containers.
 #[async_trait::async_trait]
 pub trait Runtime: Send + Sync + 'static {
-    /// What the registry says `image` is now: the reference with its digest ("host/name:tag@sha256:…")
-    /// and the platforms it is made for.
+    /// Resolves `image` at its registry. Returns the reference pinned to its current digest
+    /// ("host/name:tag@sha256:…") and the platforms that the image supports.
     async fn resolve(
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(String, Vec<Platform>), RuntimeError>;
 
-    /// Makes the image present on this node. Returns its config digest.
+    /// Pulls the image to this node. Returns its config digest.
     async fn pull(&self, image: &str, auth: Option<&RegistryAuth>) -> Result<String, RuntimeError>;
 
-    /// The health check that a present image comes with.
+    /// Returns the health check defined by an image that is already on this node.
     async fn image_health(&self, image: &str) -> Result<Option<HealthConfig>, RuntimeError>;
 
-    /// Makes the container, ready to start. The image is present.
+    /// Creates the container, ready to start. The image must already be on this node.
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError>;
 
-    /// Starts it. Returns the PID of its first process.
+    /// Starts the container. Returns the PID of its init process.
     async fn start(&self, owner: &Owner) -> Result<i32, RuntimeError>;
 
-    /// Returns when it has ended (at once if it has).
+    /// Waits for the container to exit. Returns immediately if it already has.
     async fn wait(&self, owner: &Owner) -> Result<Exit, RuntimeError>;
 
-    /// Sends the stop signal (the spec's, the image's, or SIGTERM) once the container can hear it, and SIGKILL
-    /// when `grace` has passed since the call.
-    /// Returns when the container has ended.
+    /// Stops the container and waits for it to exit.
+    ///
+    /// Sends the stop signal (from the spec, else from the image, else SIGTERM) once the container
+    /// is ready to handle it, and SIGKILL when `grace` has passed since the call.
     async fn stop(&self, owner: &Owner, grace: Duration) -> Result<Exit, RuntimeError>;
 
-    /// Removes an ended or never started container with its files and cgroup; kills it if it runs.
+    /// Removes the container with its files and cgroup. Kills it first if it is running.
     async fn remove(&self, owner: &Owner) -> Result<(), RuntimeError>;
 
-    /// All containers of this runtime on this node.
+    /// Lists all containers of this runtime on this node.
     async fn list(&self) -> Result<Vec<Container>, RuntimeError>;
 
     /// Starts a process inside a running container.
     async fn exec(&self, owner: &Owner, config: ExecConfig) -> Result<ExecSession, RuntimeError>;
 
-    /// The container's output; works after its end until it is removed, and afterwards if its log is kept.
+    /// Streams the container's log. Works until the container is removed, and afterwards if its log
+    /// was retained.
     async fn logs(&self, owner: &Owner, options: LogOptions) -> Result<LogStream, RuntimeError>;
 
-    /// Keeps the log of a container that has ended beyond its removal, as that of this task, within bounds.
-    async fn keep_log(&self, task: &Task) -> Result<(), RuntimeError> {
+    /// Retains the log of a task's exited container after the container is removed, subject to
+    /// count and size limits.
+    async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
         let _ = task;
         Ok(())
     }
 
-    /// The tasks of which only the log is left.
-    fn kept_logs(&self) -> Vec<Task> {
+    /// Returns the tasks whose logs are retained.
+    fn retained_logs(&self) -> Vec<Task> {
         Vec::new()
     }
 
-    /// Drops the kept logs of these tasks.
+    /// Deletes the retained logs of these tasks.
     async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
         let _ = tasks;
         Ok(())
     }
 
-    /// Drops images that no container uses, `keep` does not name and that were not used for a
-    /// while, and unfinished downloads. Returns when the next image has been unused for so long.
+    /// Deletes unfinished downloads, and images that no container uses, that are not in `keep` and
+    /// whose retention period has expired. Returns the time until the next unused image expires.
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError>;
 }

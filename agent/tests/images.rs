@@ -1,4 +1,5 @@
-//! Pulling, unpacking and dropping images, from a registry that is honest or not. Needs root.
+//! Tests of pulling, unpacking and garbage-collecting images, with well-behaved and malicious
+//! registries. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -11,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
-use support::{Host, Layer, Tar, Trick, architecture, busybox, digest, eventually};
+use support::{Host, Layer, Tar, Fault, architecture, busybox, digest, eventually};
 use swarm_agent::runtime::{OciRuntime, Runtime, RuntimeError};
 use swarm_proto::v1::RegistryAuth;
 
-/// The files of the one layer whose digest this is.
+/// Returns the directory with the unpacked files of `layer`.
 fn unpacked(host: &Host, layer: &Layer) -> PathBuf {
     host.config
         .root
@@ -28,7 +29,8 @@ fn count(dir: &Path) -> usize {
     fs::read_dir(dir).unwrap().count()
 }
 
-/// Nothing is left of a pull that failed, and the layer is not taken for good.
+/// Checks that pulling `archive` fails with a retryable error and leaves no files. Returns the
+/// message.
 async fn refused(host: &Host, runtime: &OciRuntime, archive: Vec<u8>) -> String {
     let (image, _) = host
         .registry
@@ -57,12 +59,12 @@ async fn archives_that_reach_outside_are_refused() {
     assert!(refused(&host, &runtime, archive).await.contains(".."));
     let archive = Tar::new().dir("a", 0o755).hardlink("a/link", &up).finish();
     assert!(refused(&host, &runtime, archive).await.contains(".."));
-    // Inside the image this path does not exist, whatever the host has there.
+    // The target exists on the host but not inside the image.
     let layer = Layer::gzip(&Tar::new().hardlink("link", victim).finish());
     let (image, _) = host.registry.put_image("linked", json!({}), &[layer]);
     let err = runtime.pull(&image, None).await.unwrap_err().to_string();
     assert!(
-        err.contains("/link: a hard link to") && err.contains("in no layer"),
+        err.contains("/link: a hard link to") && err.contains("does not exist in any layer"),
         "{err}"
     );
     assert_eq!(count(&host.config.root.join("images")), 0);
@@ -90,7 +92,7 @@ async fn symbolic_links_lead_to_places_inside_only() {
     let (image, _) = host
         .registry
         .put_image("links", json!({}), std::slice::from_ref(&layer));
-    // A link to a place that the layer does not have: nothing to write through.
+    // The symlink's target is not in the layer, so the pull may also fail.
     match runtime.pull(&image, None).await {
         Ok(_) => {
             let root = unpacked(&host, &layer);
@@ -107,7 +109,7 @@ async fn symbolic_links_lead_to_places_inside_only() {
 }
 
 #[tokio::test]
-async fn all_packings_are_read_and_files_keep_what_matters() {
+async fn all_compressions_are_read_and_file_metadata_is_preserved() {
     let host = Host::new();
     let runtime = host.runtime();
     let base = Tar::new()
@@ -136,7 +138,7 @@ async fn all_packings_are_read_and_files_keep_what_matters() {
     let meta = |path: &str| fs::symlink_metadata(root.join(path)).unwrap();
     assert_eq!(meta("etc").mode() & 0o7777, 0o750);
     assert_eq!(meta("etc").mtime(), 1_700_000_000);
-    // The last entry of a file with several names counts.
+    // For a hard-linked file, the metadata of the last entry wins.
     assert_eq!(meta("bin/tool").mode() & 0o7777, 0o777);
     assert_eq!(meta("bin/tool").ino(), meta("bin/same").ino());
     assert_eq!(meta("data").uid(), 4321);
@@ -153,7 +155,7 @@ async fn all_packings_are_read_and_files_keep_what_matters() {
 }
 
 #[tokio::test]
-async fn lies_about_digests_are_found_out() {
+async fn digest_mismatches_are_detected() {
     let host = Host::new();
     let runtime = host.runtime();
     let archive = Tar::new().file("a", 0o644, b"a").finish();
@@ -164,7 +166,7 @@ async fn lies_about_digests_are_found_out() {
         .put_image("swapped", json!({}), std::slice::from_ref(&layer));
     let other = vec![0; layer.packed.len()];
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
         .blobs
@@ -176,16 +178,16 @@ async fn lies_about_digests_are_found_out() {
     lying.diff_id = digest(b"something else");
     let (image, _) = host.registry.put_image("lying", json!({}), &[lying]);
     let err = runtime.pull(&image, None).await.unwrap_err();
-    assert!(err.to_string().contains("the image says"), "{err}");
+    assert!(err.to_string().contains("the image configuration expects"), "{err}");
 
-    // The manifest under a digest is another one.
+    // The registry serves a manifest that does not match the requested digest.
     let (image, good) = host
         .registry
         .put_image("pinned", json!({}), &[Layer::gzip(&busybox())]);
     let wrong = digest(b"wrong");
-    let manifest = host.registry.shelf.lock().unwrap().manifests["pinned:1"].clone();
+    let manifest = host.registry.state.lock().unwrap().manifests["pinned:1"].clone();
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
         .manifests
@@ -219,11 +221,11 @@ async fn an_image_that_does_not_exist_is_final_and_a_dead_registry_is_not() {
             .unwrap_err()
             .is_fatal()
     );
-    // A port where nobody listens.
+    // A closed port.
     let err = runtime.pull("127.0.0.1:1/x:1", None).await.unwrap_err();
     assert!(matches!(err, RuntimeError::Pull { .. }), "{err}");
     assert!(err.to_string().contains("onnect"), "{err}");
-    // Plain HTTP is spoken to a registry on this machine that nobody has named.
+    // A loopback registry may use plain HTTP without being configured as insecure.
     let mut plain = Host::new();
     plain.config.insecure_registries.clear();
     let image = plain.serve_busybox();
@@ -231,12 +233,12 @@ async fn an_image_that_does_not_exist_is_final_and_a_dead_registry_is_not() {
 }
 
 #[tokio::test]
-async fn an_archive_that_nobody_reads_holds_up_nobody() {
+async fn an_unread_saved_archive_blocks_no_other_operation() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
     runtime.pull(&image, None).await.unwrap();
-    let unread = swarm_agent::runtime::people::Images::save(&runtime, std::slice::from_ref(&image));
+    let unread = swarm_agent::runtime::image_service::Images::save(&runtime, std::slice::from_ref(&image));
     let unread = unread.await.unwrap();
     let others = async {
         runtime.collect_garbage(&[]).await.unwrap();
@@ -248,7 +250,7 @@ async fn an_archive_that_nobody_reads_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn what_is_on_disk_needs_no_registry() {
+async fn a_pinned_image_on_disk_needs_no_registry() {
     let host = Host::new();
     let runtime = host.runtime();
     let layer = Layer::gzip(&busybox());
@@ -256,14 +258,14 @@ async fn what_is_on_disk_needs_no_registry() {
     let config = runtime.pull(&image, None).await.unwrap();
     let (name, port) = host.registry.address.split_once(':').unwrap();
     assert!(!name.is_empty() && !port.is_empty());
-    // The same registry name, with nobody there any more.
-    host.registry.shelf.lock().unwrap().manifests.clear();
-    host.registry.shelf.lock().unwrap().blobs.clear();
+    // Empty the registry.
+    host.registry.state.lock().unwrap().manifests.clear();
+    host.registry.state.lock().unwrap().blobs.clear();
     let pinned = format!("{image}@{known}");
     assert_eq!(runtime.pull(&pinned, None).await.unwrap(), config);
     let again = host.runtime();
     assert_eq!(again.pull(&pinned, None).await.unwrap(), config);
-    // A tag is asked for each time: the registry answers that it is gone.
+    // A tag is resolved on every pull, and the registry no longer has it.
     assert!(matches!(
         again.pull(&image, None).await,
         Err(RuntimeError::NoSuchImage { .. })
@@ -271,7 +273,7 @@ async fn what_is_on_disk_needs_no_registry() {
 }
 
 #[tokio::test]
-async fn a_download_goes_on_where_it_broke_off() {
+async fn an_interrupted_download_is_resumed() {
     let host = Host::new();
     let runtime = host.runtime();
     let layer = Layer::gzip(&busybox());
@@ -280,7 +282,7 @@ async fn a_download_goes_on_where_it_broke_off() {
     let (image, _) = host
         .registry
         .put_image("busybox", json!({}), std::slice::from_ref(&layer));
-    host.registry.shelf.lock().unwrap().break_after = Some((blob.clone(), half));
+    host.registry.state.lock().unwrap().break_after = Some((blob.clone(), half));
     runtime.pull(&image, None).await.unwrap();
     assert_eq!(host.registry.times_served(&blob), 2);
     assert!(unpacked(&host, &layer).join("bin/busybox").exists());
@@ -313,19 +315,19 @@ async fn pulls_at_the_same_time_download_each_layer_once() {
 }
 
 #[tokio::test]
-async fn an_index_is_resolved_for_this_machine_and_its_platforms_are_told() {
+async fn an_index_is_resolved_for_this_machine_and_its_platforms_are_listed() {
     let host = Host::new();
     let runtime = host.runtime();
     let (_, mine) = host
         .registry
         .put_image("mine", json!({}), &[Layer::gzip(&busybox())]);
-    let shelf = host.registry.shelf.lock().unwrap().manifests[&format!("mine@{mine}")].clone();
+    let state = host.registry.state.lock().unwrap().manifests[&format!("mine@{mine}")].clone();
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
         .manifests
-        .insert(format!("multi@{mine}"), shelf);
+        .insert(format!("multi@{mine}"), state);
     let entry = |digest: &str, os: &str, architecture: &str| {
         json!({ "mediaType": "application/vnd.oci.image.manifest.v1+json", "size": 1,
             "digest": digest, "platform": { "os": os, "architecture": architecture } })
@@ -367,14 +369,14 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
     let image_of = |name: &str, top: serde_json::Value| {
         let layer = Layer::gzip(&Tar::new().file(name, 0o644, b"").finish());
         let (_, known) = registry.put_image(name, json!({}), &[layer]);
-        let (kind, bytes) = registry.shelf.lock().unwrap().manifests[&format!("{name}:1")].clone();
+        let (kind, bytes) = registry.state.lock().unwrap().manifests[&format!("{name}:1")].clone();
         if top == json!({}) {
             return known;
         }
-        // The same with other fields beside `config`.
+        // The same image, with top-level fields of its configuration overridden.
         let mut manifest: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         let config = manifest["config"]["digest"].as_str().unwrap().to_owned();
-        let config = registry.shelf.lock().unwrap().blobs[&config].clone();
+        let config = registry.state.lock().unwrap().blobs[&config].clone();
         let mut config: serde_json::Value = serde_json::from_slice(&config).unwrap();
         for (key, value) in top.as_object().unwrap() {
             config[key] = value.clone();
@@ -403,7 +405,7 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
     let inner = registry.put_manifest("inner", "1", kind, &inner);
     let gone = digest(b"gone");
     for (entries, expected) in [
-        // Nobody has a processor of version 9.
+        // No CPU supports variant v9.
         (
             vec![entry(&newer, Some("v9")), entry(&plain, Some(""))],
             Some(&plain),
@@ -426,11 +428,11 @@ async fn an_index_leads_to_the_best_image_whatever_it_leaves_out() {
         let index = json!({ "schemaVersion": 2, "manifests": entries });
         let index = registry.put_manifest("many", "1", kind, &index);
         {
-            let mut shelf = registry.shelf.lock().unwrap();
-            let all: Vec<_> = shelf.manifests.clone().into_iter().collect();
+            let mut state = registry.state.lock().unwrap();
+            let all: Vec<_> = state.manifests.clone().into_iter().collect();
             for (key, manifest) in all {
                 if let Some((_, digest)) = key.split_once('@') {
-                    shelf.manifests.insert(format!("many@{digest}"), manifest);
+                    state.manifests.insert(format!("many@{digest}"), manifest);
                 }
             }
         }
@@ -469,7 +471,7 @@ async fn credentials_are_sent_and_not_shared_between_pulls() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
-    host.registry.shelf.lock().unwrap().login = Some("ann:secret".into());
+    host.registry.state.lock().unwrap().login = Some("ann:secret".into());
     let auth = |password: &str| RegistryAuth {
         username: "ann".into(),
         password: password.into(),
@@ -488,10 +490,10 @@ async fn credentials_are_sent_and_not_shared_between_pulls() {
 }
 
 #[tokio::test]
-async fn a_program_on_the_node_has_credentials_that_are_fresh() {
+async fn a_credential_helper_overrides_expired_credentials() {
     let mut host = Host::new();
     let image = host.serve_busybox();
-    host.registry.shelf.lock().unwrap().login = Some("ann:new".into());
+    host.registry.state.lock().unwrap().login = Some("ann:new".into());
     let program = host.dir.path().join("helper");
     let answers = |text: &str| {
         let script = format!(
@@ -519,7 +521,7 @@ async fn a_program_on_the_node_has_credentials_that_are_fresh() {
 }
 
 #[tokio::test]
-async fn oversized_answers_are_refused() {
+async fn oversized_layers_are_refused() {
     let mut host = Host::new();
     host.config.images.layer_bytes = 1 << 20;
     host.config.images.unpacked_bytes = 2 << 20;
@@ -537,7 +539,7 @@ async fn oversized_answers_are_refused() {
 }
 
 #[tokio::test]
-async fn garbage_collection_spares_what_is_named_and_what_containers_use() {
+async fn garbage_collection_keeps_listed_and_used_images() {
     let mut host = Host::new();
     host.config.images.unused_for = Duration::ZERO;
     let runtime = host.runtime();
@@ -596,58 +598,59 @@ async fn an_image_that_was_in_use_a_moment_ago_is_kept() {
     assert_eq!(count(&host.config.root.join("layers")), layers);
 }
 
-/// A host whose registry does this for paths with that in them, and an image there.
-fn tricked(part: &str, trick: Trick) -> (Host, String) {
+/// Returns a host whose registry injects `fault` for paths that contain `part`, and an image in
+/// that registry.
+fn with_fault(part: &str, fault: Fault) -> (Host, String) {
     let host = Host::new();
     let layer = Layer::gzip(&Tar::new().file("a", 0o644, b"a").finish());
     let (image, _) = host.registry.put_image("odd", json!({}), &[layer]);
-    let mut shelf = host.registry.shelf.lock().unwrap();
-    shelf.tricks.push((part.to_owned(), trick));
-    drop(shelf);
+    let mut state = host.registry.state.lock().unwrap();
+    state.faults.push((part.to_owned(), fault));
+    drop(state);
     (host, image)
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_end_is_not_taken_into_memory() {
+async fn an_endless_response_is_not_buffered() {
     for part in ["/manifests/", "/blobs/"] {
         for status in ["200 OK", "500 Internal Server Error", "400 Bad Request"] {
-            let (host, image) = tricked(part, Trick::Endless(status));
+            let (host, image) = with_fault(part, Fault::Endless(status));
             let err = host.runtime().pull(&image, None).await.unwrap_err();
             assert!(matches!(err, RuntimeError::Pull { .. }), "{err}");
             assert!(err.to_string().len() < 700, "{err}");
-            // 4 MiB, and what lies in the buffers of the sockets.
-            let sent = host.registry.shelf.lock().unwrap().endless;
+            // The 4 MiB limit, plus the socket buffers.
+            let sent = host.registry.state.lock().unwrap().endless;
             assert!(sent < 32 << 20, "{part} {status}: {sent} bytes were taken");
         }
     }
-    // The token server is not trusted with more.
-    let (host, image) = tricked("/token", Trick::Endless("200 OK"));
+    // The token server's response is limited too.
+    let (host, image) = with_fault("/token", Fault::Endless("200 OK"));
     let realm = format!("http://{}/token", host.registry.address);
-    let challenge = ("/v2/".to_owned(), Trick::Challenge(realm));
-    host.registry.shelf.lock().unwrap().tricks.push(challenge);
+    let challenge = ("/v2/".to_owned(), Fault::Challenge(realm));
+    host.registry.state.lock().unwrap().faults.push(challenge);
     let err = host.runtime().pull(&image, None).await.unwrap_err();
     assert!(err.to_string().contains("more than"), "{err}");
-    assert!(host.registry.shelf.lock().unwrap().endless < 32 << 20);
+    assert!(host.registry.state.lock().unwrap().endless < 32 << 20);
 }
 
 #[tokio::test]
-async fn a_registry_that_stands_still_is_given_up_with_the_reason() {
-    // Long enough for whoever does answer.
-    let patience = std::time::Duration::from_secs(1);
-    let (mut host, image) = tricked("/manifests/", Trick::Silence);
-    host.config.images.patience = patience;
+async fn a_stalled_registry_times_out_with_the_reason() {
+    // Long enough for requests that do get a response.
+    let timeout = std::time::Duration::from_secs(1);
+    let (mut host, image) = with_fault("/manifests/", Fault::Hang);
+    host.config.images.registry_timeout = timeout;
     let err = host.runtime().pull(&image, None).await.unwrap_err();
-    assert!(err.to_string().contains("did not answer within"), "{err}");
+    assert!(err.to_string().contains("did not respond within"), "{err}");
     assert!(!err.is_fatal());
 
-    let (mut host, image) = tricked("/manifests/", Trick::Drip(1 << 20));
-    host.config.images.patience = patience;
+    let (mut host, image) = with_fault("/manifests/", Fault::Drip(1 << 20));
+    host.config.images.registry_timeout = timeout;
     let err = host.runtime().pull(&image, None).await.unwrap_err();
-    assert!(err.to_string().contains("did not answer within"), "{err}");
+    assert!(err.to_string().contains("did not respond within"), "{err}");
 
-    // A layer that comes too slowly to ever be there. Its image's configuration comes at once.
+    // The layer arrives too slowly to ever complete, while the configuration arrives immediately.
     let mut host = Host::new();
-    host.config.images.patience = patience;
+    host.config.images.registry_timeout = timeout;
     let noise: Vec<u8> = (0..400_000u32)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
@@ -656,106 +659,106 @@ async fn a_registry_that_stands_still_is_given_up_with_the_reason() {
     let slow = digest(&layer.packed);
     let (image, _) = host.registry.put_image("slow", json!({}), &[layer]);
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
-        .tricks
-        .push((slow, Trick::Drip(size)));
+        .faults
+        .push((slow, Fault::Drip(size)));
     let err = host.runtime().pull(&image, None).await.unwrap_err();
     assert!(
-        err.to_string().contains("broke off") && err.to_string().contains("came within"),
+        err.to_string().contains("was interrupted after") && err.to_string().contains("bytes received within"),
         "{err}"
     );
 }
 
 #[tokio::test]
-async fn redirects_are_followed_a_little_and_without_credentials_to_others() {
+async fn redirects_are_limited_and_leak_no_credentials() {
     let auth = RegistryAuth {
         username: "ann".into(),
         password: "secret".into(),
         identity_token: String::new(),
     };
-    let (host, image) = tricked("/nowhere", Trick::Silence);
+    let (host, image) = with_fault("/nowhere", Fault::Hang);
     let elsewhere = support::Registry::start();
     {
-        let mut shelf = host.registry.shelf.lock().unwrap();
-        shelf.login = Some("ann:secret".into());
-        elsewhere.shelf.lock().unwrap().blobs = shelf.blobs.clone();
-        let blobs: Vec<String> = shelf.blobs.keys().cloned().collect();
+        let mut state = host.registry.state.lock().unwrap();
+        state.login = Some("ann:secret".into());
+        elsewhere.state.lock().unwrap().blobs = state.blobs.clone();
+        let blobs: Vec<String> = state.blobs.keys().cloned().collect();
         for blob in blobs {
             let to = format!("http://{}/v2/odd/blobs/{blob}", elsewhere.address);
-            shelf.tricks.push((blob, Trick::Redirect(to)));
+            state.faults.push((blob, Fault::Redirect(to)));
         }
     }
     host.runtime().pull(&image, Some(&auth)).await.unwrap();
-    let asked = elsewhere.shelf.lock().unwrap().asked.clone();
-    assert_eq!(asked.len(), 2, "{asked:?}");
-    assert!(asked.iter().all(|(_, shown)| shown.is_none()), "{asked:?}");
+    let requests = elsewhere.state.lock().unwrap().requests.clone();
+    assert_eq!(requests.len(), 2, "{requests:?}");
+    assert!(requests.iter().all(|(_, shown)| shown.is_none()), "{requests:?}");
 
-    let (host, image) = tricked("/nowhere", Trick::Silence);
-    let round = Trick::Redirect(format!(
+    let (host, image) = with_fault("/nowhere", Fault::Hang);
+    let round = Fault::Redirect(format!(
         "http://{}/v2/odd/manifests/1",
         host.registry.address
     ));
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
-        .tricks
+        .faults
         .push(("/manifests/".into(), round));
     let err = host.runtime().pull(&image, None).await.unwrap_err();
     assert!(err.to_string().contains("too many redirects"), "{err}");
-    assert!(host.registry.shelf.lock().unwrap().asked.len() < 10);
+    assert!(host.registry.state.lock().unwrap().requests.len() < 10);
 }
 
 #[tokio::test]
-async fn a_token_is_fetched_where_the_registry_says_and_shown_to_it() {
-    let (host, image) = tricked("/nowhere", Trick::Silence);
+async fn a_bearer_token_is_fetched_and_sent_to_the_registry() {
+    let (host, image) = with_fault("/nowhere", Fault::Hang);
     let tokens = support::Registry::start();
     let realm = format!("http://{}/token", tokens.address);
     host.registry
-        .shelf
+        .state
         .lock()
         .unwrap()
-        .tricks
-        .push(("/v2/".into(), Trick::Challenge(realm)));
+        .faults
+        .push(("/v2/".into(), Fault::Challenge(realm)));
     let auth = RegistryAuth {
         username: "ann".into(),
         password: "secret".into(),
         identity_token: String::new(),
     };
     host.runtime().pull(&image, Some(&auth)).await.unwrap();
-    let asked = tokens.shelf.lock().unwrap().asked.clone();
+    let requests = tokens.state.lock().unwrap().requests.clone();
     assert!(
-        asked[0].0.contains("scope=repository%3Aodd%3Apull"),
-        "{asked:?}"
+        requests[0].0.contains("scope=repository%3Aodd%3Apull"),
+        "{requests:?}"
     );
     assert!(
-        asked[0]
+        requests[0]
             .1
             .as_ref()
             .is_some_and(|shown| shown.starts_with("Basic ")),
-        "{asked:?}"
+        "{requests:?}"
     );
-    let shown = host.registry.shelf.lock().unwrap().asked.clone();
+    let shown = host.registry.state.lock().unwrap().requests.clone();
     let last = shown.last().unwrap();
     assert_eq!(last.1.as_deref(), Some("Bearer abc"), "{shown:?}");
 }
 
 #[tokio::test]
-async fn an_identity_token_is_exchanged_and_never_shown_to_the_registry() {
-    let (host, image) = tricked("/nowhere", Trick::Silence);
+async fn an_identity_token_is_exchanged_and_never_sent_to_the_registry() {
+    let (host, image) = with_fault("/nowhere", Fault::Hang);
     let tokens = support::Registry::start();
     let realm = format!("http://{}/token", tokens.address);
-    let challenge = ("/v2/".to_owned(), Trick::Challenge(realm));
-    host.registry.shelf.lock().unwrap().tricks.push(challenge);
+    let challenge = ("/v2/".to_owned(), Fault::Challenge(realm));
+    host.registry.state.lock().unwrap().faults.push(challenge);
     let auth = RegistryAuth {
         username: "00000000-0000-0000-0000-000000000000".into(),
         password: String::new(),
         identity_token: "from login & secret".into(),
     };
     host.runtime().pull(&image, Some(&auth)).await.unwrap();
-    let form = tokens.shelf.lock().unwrap().forms[0].clone();
+    let form = tokens.state.lock().unwrap().forms[0].clone();
     for part in [
         "grant_type=refresh_token",
         "refresh_token=from+login+%26+secret",
@@ -764,7 +767,7 @@ async fn an_identity_token_is_exchanged_and_never_shown_to_the_registry() {
     ] {
         assert!(form.split('&').any(|field| field == part), "{part}: {form}");
     }
-    let shown = host.registry.shelf.lock().unwrap().asked.clone();
+    let shown = host.registry.state.lock().unwrap().requests.clone();
     let shown: Vec<&str> = shown.iter().filter_map(|(_, it)| it.as_deref()).collect();
     assert!(
         !shown.is_empty() && shown.iter().all(|it| *it == "Bearer abc"),
@@ -773,18 +776,18 @@ async fn an_identity_token_is_exchanged_and_never_shown_to_the_registry() {
 }
 
 #[tokio::test]
-async fn sizes_that_are_not_what_the_manifest_says_are_found_out() {
+async fn size_mismatches_with_the_manifest_are_detected() {
     let host = Host::new();
     let runtime = host.runtime();
     let layer = Layer::gzip(&Tar::new().file("a", 0o644, b"a").finish());
     let (image, _) = host
         .registry
         .put_image("sized", json!({}), std::slice::from_ref(&layer));
-    let (kind, bytes) = host.registry.shelf.lock().unwrap().manifests["sized:1"].clone();
+    let (kind, bytes) = host.registry.state.lock().unwrap().manifests["sized:1"].clone();
     let manifest: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
     for (size, expected) in [
         (layer.packed.len() - 1, "digest mismatch"),
-        (layer.packed.len() + 1, "broke off"),
+        (layer.packed.len() + 1, "was interrupted after"),
     ] {
         let mut other = manifest.clone();
         other["layers"][0]["size"] = size.into();
@@ -821,7 +824,7 @@ async fn odd_entries_of_an_archive_are_refused() {
     assert!(
         refused(&host, &runtime, archive)
             .await
-            .contains("unknown kind 'Z'")
+            .contains("unknown tar entry type 'Z'")
     );
     let archive = Tar::new().file("a", 0o644, b"cut off here").finish();
     assert!(

@@ -1,4 +1,4 @@
-//! The built-in runtime against real kernels, images and registries. Needs root.
+//! Tests of the built-in runtime with a real kernel, images and registry. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -73,15 +73,15 @@ async fn start(runtime: &OciRuntime, config: &ContainerConfig) -> i32 {
     runtime.start(&config.owner).await.unwrap()
 }
 
-/// A container that says "ready" once it is in its program.
+/// Starts a container that runs `script`, and waits until it prints "ready".
 async fn start_script(host: &Host, runtime: &OciRuntime, script: &str) -> (ContainerConfig, i32) {
     let config = host.container(&host.serve_busybox(), &["sh", "-c", script]);
     let pid = start(runtime, &config).await;
-    until_said(runtime, &config, "ready").await;
+    wait_for_line(runtime, &config, "ready").await;
     (config, pid)
 }
 
-async fn until_said(runtime: &OciRuntime, config: &ContainerConfig, word: &str) {
+async fn wait_for_line(runtime: &OciRuntime, config: &ContainerConfig, word: &str) {
     let options = LogOptions {
         follow: true,
         ..LogOptions::default()
@@ -96,7 +96,7 @@ async fn until_said(runtime: &OciRuntime, config: &ContainerConfig, word: &str) 
 }
 
 #[tokio::test]
-async fn stop_asks_first_and_kills_after_the_grace_period() {
+async fn stop_signals_first_and_kills_after_the_grace_period() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "trap 'echo asked; exit 3' TERM; echo ready; while :; do sleep 0.01; done";
@@ -116,7 +116,7 @@ async fn stop_asks_first_and_kills_after_the_grace_period() {
         .unwrap();
     assert_eq!(exit.code, 137);
     assert_eq!(output(&runtime, &deaf).await, "ready\nno\n");
-    // Done already: the same answer.
+    // Stopping again returns the same exit status.
     assert_eq!(
         runtime.stop(&deaf.owner, Duration::ZERO).await.unwrap(),
         exit
@@ -124,13 +124,14 @@ async fn stop_asks_first_and_kills_after_the_grace_period() {
 }
 
 #[tokio::test]
-async fn what_is_told_to_stop_while_it_starts_still_hears_of_it_and_once() {
+async fn a_starting_container_gets_its_stop_signal_exactly_once() {
     let host = Host::new();
     let runtime = host.runtime();
     let scripts = [
-        // Process 1 has no handler yet: the kernel drops what is sent to it now.
+        // PID 1 has no handler yet, so the kernel would drop the signal.
         "echo ready; sleep 0.5; trap 'echo asked; exit 3' TERM; while :; do sleep 0.01; done",
-        // It has one that is of no use yet, as nginx: what is caught now changes nothing later.
+        // PID 1 has a handler that is not effective yet, like nginx, so an early signal would be
+        // lost.
         "trap 'echo early' TERM; echo ready; i=0; while [ $i -lt 60000 ]; do i=$((i+1)); done; \
          trap 'echo asked; exit 3' TERM; while :; do sleep 0.01; done",
     ];
@@ -192,7 +193,7 @@ async fn containers_outlive_the_agent_and_are_adopted() {
             (made_only.owner.clone(), ContainerState::Created),
         ]
     );
-    // Started already: the same process, not another one.
+    // Starting again returns the same process.
     assert_eq!(second.start(&config.owner).await.unwrap(), pid);
     assert_eq!(
         second
@@ -275,7 +276,7 @@ async fn a_container_is_confined_by_its_capabilities() {
     let own = std::fs::read_to_string("/proc/self/status").unwrap();
     let own = own.lines().find_map(|line| line.strip_prefix("CapEff:\t"));
     let expected = [
-        // It may neither change its capabilities nor load a filter.
+        // The container may neither change its capabilities nor load a filter.
         (
             None,
             Some("ALL"),
@@ -288,10 +289,10 @@ async fn a_container_is_confined_by_its_capabilities() {
             "00000000a82424fb",
             "unshared",
         ),
-        // All that this machine has, which may be less than there are.
+        // All capabilities of this machine, which may be fewer than all that exist.
         (Some("ALL"), None, own.unwrap(), "unshared"),
     ];
-    for (added, dropped, capabilities, said) in expected {
+    for (added, dropped, capabilities, printed) in expected {
         let mut config = host.container(&image, &["sh", "-c", script]);
         config.spec.capability_add.extend(added.map(str::to_owned));
         config
@@ -307,7 +308,7 @@ async fn a_container_is_confined_by_its_capabilities() {
             assert!(text.contains(&line), "{line} not in:\n{text}");
         }
         assert!(text.contains("Seccomp:\t2\n"), "{text}");
-        assert!(text.contains(said), "{said} not in:\n{text}");
+        assert!(text.contains(printed), "{printed} not in:\n{text}");
     }
 }
 
@@ -381,7 +382,7 @@ async fn limits_and_confinement_are_in_force() {
 }
 
 #[tokio::test]
-async fn a_container_beyond_its_memory_is_killed_and_says_so() {
+async fn a_container_over_its_memory_limit_is_reported_as_oom_killed() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
@@ -425,7 +426,7 @@ async fn a_missing_program_is_named_when_the_container_is_made() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_before_anything_is_made() {
+async fn an_invalid_configuration_is_refused_and_leaves_no_container() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
@@ -471,12 +472,12 @@ async fn what_cannot_work_is_refused_before_anything_is_made() {
 async fn a_small_init_reaps_passes_signals_on_and_ends_as_its_child() {
     let host = Host::new();
     let runtime = host.runtime();
-    // Process 1 without a handler would ignore TERM; here it must reach the program.
+    // PID 1 without a handler would ignore SIGTERM, so the init must forward it to the program.
     let script = "(sleep 0 &); trap 'echo asked; exit 9' TERM; echo pid $$; echo ready; while :; do sleep 0.01; done";
     let mut config = host.container(&host.serve_busybox(), &["sh", "-c", script]);
     config.spec.init = true;
     start(&runtime, &config).await;
-    until_said(&runtime, &config, "ready").await;
+    wait_for_line(&runtime, &config, "ready").await;
     let (code, text) = exec(
         &runtime,
         &config,
@@ -503,7 +504,7 @@ async fn a_small_init_reaps_passes_signals_on_and_ends_as_its_child() {
     );
 }
 
-// The session kills on another thread while this one looks.
+// The session kills the process on another thread while this thread polls.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exec_whose_shim_is_killed_ends_with_its_process() {
     let host = Host::new();
@@ -534,9 +535,9 @@ async fn an_exec_whose_shim_is_killed_ends_with_its_process() {
         nix::sys::signal::Signal::SIGKILL,
     )
     .unwrap();
-    let sentence = "exec ended: the process that looks after it is gone\n";
-    let said = session.output.recv().await;
-    assert_eq!(said, Some(ExecOutput::Stderr(sentence.into())));
+    let message = "exec failed: the exec shim exited unexpectedly\n";
+    let printed = session.output.recv().await;
+    assert_eq!(printed, Some(ExecOutput::Stderr(message.into())));
     assert_eq!(session.output.recv().await, Some(ExecOutput::Exit(255)));
     let left = ["sh", "-c", "ps | grep -c '[s]leep 31415'; true"];
     eventually("what it started has ended", || {
@@ -713,7 +714,8 @@ async fn logs_rotate_within_their_bounds_and_can_be_followed_across() {
     host.config.log.max_bytes = 64 << 10;
     host.config.log.max_files = 3;
     let runtime = host.runtime();
-    // A file ends after a whole read. This is five pipes full, however late the shim reads.
+    // Files rotate only between reads. This output fills the pipe five times, however late the shim
+    // reads.
     let script = "trap 'go=1' USR1; echo ready; while [ -z \"$go\" ]; do sleep 0.01; done; seq 1 60000; echo end >&2";
     let mut config = host.container(&host.serve_busybox(), &["sh", "-c", script]);
     config.spec.stop_signal = "USR1".into();

@@ -1,11 +1,11 @@
-//! Nothing but the container shims, for tests that run the real runtime.
-//! In the product `swarmd` plays this part.
+//! A binary that contains only the container shims, for tests that run the real runtime. In
+//! production, `swarmd` re-executes itself as the shim.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
     swarm_agent::runtime::reexec().unwrap_or_else(|| {
-        eprintln!("started by tests only");
+        eprintln!("swarm-shim is only meant to be started by tests");
         ExitCode::from(2)
     })
 }

@@ -1,7 +1,8 @@
-//! The agent's end of the streams of a container's first process; the other end is [`super::shim::attached`].
+//! The agent's side of `attach`: relays the streams of a container's init process to a client. The
+//! shim's side is [`super::shim::attached`].
 //!
-//! What a client does not take at once waits here, beyond a bound in a file without a name: the container goes on, and so do
-//! the others who have joined.
+//! Output that a slow client has not read is buffered in memory, then in an unnamed temporary file,
+//! so that the client blocks neither the container nor other attached clients.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -19,25 +20,26 @@ use super::shim::exec::{frame, take_frame};
 use super::{ExecInput, ExecOutput, ExecSession};
 use crate::timing::SHIM_MAX;
 
-/// Pieces on their way in each direction.
+/// Channel capacity in each direction, in chunks.
 const QUEUE: usize = 4;
-/// Bytes of output that wait in memory.
+/// Maximum bytes of output buffered in memory.
 const IN_MEMORY: usize = 1 << 20;
-/// Bytes of output that wait in all. With more, the container waits for its client.
-const WAITING_MAX: u64 = 1 << 30;
-/// Input is passed on in pieces of this size.
+/// Maximum bytes of output buffered in total. Beyond this, the container blocks until the client
+/// reads.
+const BACKLOG_MAX: u64 = 1 << 30;
+/// Maximum bytes of input per frame.
 const PIECE: usize = 32 << 10;
 
-/// A session's other end.
-pub(super) struct Joining {
-    /// Whether its input is the container's.
+/// The agent's half of an attach session; the client holds the [`ExecSession`].
+pub(super) struct Attachment {
+    /// Whether the client's input is forwarded to the container.
     stdin: bool,
     input: mpsc::Receiver<ExecInput>,
     output: mpsc::Sender<ExecOutput>,
 }
 
-impl Joining {
-    /// A session that is nowhere yet.
+impl Attachment {
+    /// Creates a session that is not yet connected to a shim.
     pub fn new(stdin: bool) -> (ExecSession, Self) {
         let (sender, input) = mpsc::channel(QUEUE);
         let (output, receiver) = mpsc::channel(QUEUE);
@@ -46,59 +48,59 @@ impl Joining {
             input: sender,
             output: receiver,
         };
-        let joining = Self {
+        let attachment = Self {
             stdin,
             input,
             output,
         };
-        (session, joining)
+        (session, attachment)
     }
 
-    /// Whether its client has gone.
-    pub fn is_over(&self) -> bool {
+    /// Returns whether the client has disconnected.
+    pub fn is_closed(&self) -> bool {
         self.output.is_closed()
     }
 
-    /// Joins the container whose shim is at the other end of `stream`. From when this returns, no output is missed.
-    /// `scratch`: a directory for a file without a name.
+    /// Attaches to the container whose shim is at the other end of `stream`. No output is missed
+    /// after this returns. `scratch` is the directory for the temporary file.
     pub async fn join(self, mut stream: UnixStream, scratch: PathBuf) -> io::Result<()> {
         let line = format!("attach {}\n", u8::from(self.stdin));
-        let mut answer = [0; 4];
-        let asked = async {
+        let mut response = [0; 4];
+        let handshake = async {
             stream.write_all(line.as_bytes()).await?;
-            stream.read_exact(&mut answer).await
+            stream.read_exact(&mut response).await
         };
-        tokio::time::timeout(SHIM_MAX, asked).await??;
-        if &answer != b"ok \n" {
-            return Err(io::Error::other("the shim refuses"));
+        tokio::time::timeout(SHIM_MAX, handshake).await??;
+        if &response != b"ok \n" {
+            return Err(io::Error::other("the shim rejected the attach request"));
         }
-        // Ends with the container, or with the client.
+        // Ends when the container exits or the client disconnects.
         tokio::spawn(async move {
-            if let Err(err) = self.carry(stream, Backlog::new(scratch)).await {
-                tracing::warn!(%err, "a client has lost a container's streams");
+            if let Err(err) = self.relay(stream, Backlog::new(scratch)).await {
+                tracing::warn!(%err, "attach session failed");
             }
         });
         Ok(())
     }
 
-    async fn carry(mut self, stream: UnixStream, mut backlog: Backlog) -> io::Result<()> {
+    async fn relay(mut self, stream: UnixStream, mut backlog: Backlog) -> io::Result<()> {
         let (mut received, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
         let (mut sending, mut more_input, mut more_output) = (Vec::new(), true, true);
         while more_output || !backlog.is_empty() {
             tokio::select! {
                 () = self.output.closed() => break,
-                place = self.output.reserve(), if !backlog.is_empty() => {
-                    let Ok(place) = place else { break };
+                permit = self.output.reserve(), if !backlog.is_empty() => {
+                    let Ok(permit) = permit else { break };
                     if let Some(next) = backlog.pop().await? {
-                        place.send(next);
+                        permit.send(next);
                     }
                 }
-                ready = stream.readable(), if more_output && backlog.len() < WAITING_MAX => {
+                ready = stream.readable(), if more_output && backlog.len() < BACKLOG_MAX => {
                     ready?;
                     match stream.try_read(&mut buffer) {
                         Ok(n) if n > 0 => received.extend_from_slice(&buffer[..n]),
                         Err(err) if err.kind() == io::ErrorKind::WouldBlock => continue,
-                        // The container has ended, or its shim was killed.
+                        // The container has exited, or its shim was killed.
                         _ => more_output = false,
                     }
                     while let Some((kind, data)) = take_frame(&mut received).map_err(io::Error::other)? {
@@ -110,7 +112,7 @@ impl Joining {
                     match stream.try_write(&sending) {
                         Ok(n) => drop(sending.drain(..n)),
                         Err(err) if err.kind() == io::ErrorKind::WouldBlock => {}
-                        // Its output may still be on its way.
+                        // Input has failed, but output may still be in transit.
                         Err(_) => (more_input, sending) = (false, Vec::new()),
                     }
                 }
@@ -132,14 +134,14 @@ impl Joining {
     }
 }
 
-/// Output that a client has not taken.
+/// Output that the client has not read yet.
 struct Backlog {
     scratch: PathBuf,
-    /// The oldest.
+    /// The oldest output, held in memory.
     first: VecDeque<ExecOutput>,
-    /// Bytes of it.
+    /// Bytes in `first`.
     held: usize,
-    /// The rest, as frames.
+    /// Newer output, spilled to disk as frames.
     file: Option<Arc<File>>,
     read: u64,
     written: u64,
@@ -200,7 +202,7 @@ impl Backlog {
             }
             self.read += (before - bytes.len()) as u64;
             if self.read == self.written {
-                // With what is on the disk.
+                // Closing the file frees its disk space.
                 (self.file, self.read, self.written) = (None, 0, 0);
             }
         }
@@ -236,7 +238,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_client_does_not_take_is_kept_in_order() {
+    async fn the_backlog_keeps_unread_output_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let mut backlog = Backlog::new(dir.path().to_owned());
         let piece = |number: u32| number.to_be_bytes().repeat(10_000);
@@ -258,12 +260,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_does_not_read_holds_up_nobody_and_misses_nothing() {
+    async fn a_slow_client_neither_blocks_the_shim_nor_misses_output() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, mut shim) = UnixStream::pair().unwrap();
-        let (mut session, joining) = Joining::new(true);
+        let (mut session, attachment) = Attachment::new(true);
         let scratch = dir.path().to_owned();
-        let join = tokio::spawn(joining.join(ours, scratch));
+        let join = tokio::spawn(attachment.join(ours, scratch));
         let mut line = [0; 9];
         shim.read_exact(&mut line).await.unwrap();
         assert_eq!(&line, b"attach 1\n");

@@ -1,7 +1,7 @@
-//! A container's control group, in whatever hierarchies the host has.
+//! Operations on a container's cgroup, for both cgroup v1 and v2.
 //!
-//! The OCI runtime makes the groups; this module asks whether the kernel killed
-//! for memory, kills what is left inside and removes them. Blocking.
+//! The OCI runtime creates the cgroups. This module detects OOM kills, limits swap, freezes and
+//! kills processes, and removes the cgroups. Blocking.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use super::RuntimeError;
 use crate::process::Handle;
 
-/// Between two looks at a group that is to stop, and how many there are.
-const FREEZE_LOOK: Duration = Duration::from_millis(5);
-const FREEZE_LOOKS: u32 = 2000;
+/// Polling interval and maximum number of polls while waiting for a cgroup to freeze or thaw.
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const FREEZE_POLLS_MAX: u32 = 2000;
 
 /// Mount points of all cgroup hierarchies of this process.
 fn hierarchies() -> io::Result<Vec<PathBuf>> {
@@ -23,7 +23,7 @@ fn hierarchies() -> io::Result<Vec<PathBuf>> {
     )?))
 }
 
-/// 36 35 98:0 /root /mount/point options - cgroup source superoptions
+/// Parses lines such as `36 35 98:0 /root /mount/point options - cgroup source superoptions`.
 fn parse_hierarchies(mountinfo: &str) -> Vec<PathBuf> {
     mountinfo
         .lines()
@@ -36,14 +36,14 @@ fn parse_hierarchies(mountinfo: &str) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The group's directories that exist.
+/// Returns the cgroup's directory in each hierarchy where it exists.
 fn directories(group: &str) -> io::Result<Vec<PathBuf>> {
     let group = group.trim_start_matches('/');
     let all = hierarchies()?.into_iter().map(|point| point.join(group));
     Ok(all.filter(|dir| dir.is_dir()).collect())
 }
 
-/// The group's directory on a host that has the unified hierarchy alone.
+/// Returns the cgroup's directory if the host uses only cgroup v2.
 pub(super) fn unified(group: &str) -> Option<PathBuf> {
     use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
     let root = Path::new("/sys/fs/cgroup");
@@ -51,7 +51,7 @@ pub(super) fn unified(group: &str) -> Option<PathBuf> {
     is_unified.then(|| root.join(group.trim_start_matches('/')))
 }
 
-/// Whether the kernel killed a process of the group for its memory limit.
+/// Returns whether the OOM killer has killed a process in the cgroup.
 pub(super) fn oom_killed(group: &str) -> bool {
     let count = |dir: &Path, file: &str| {
         let text = fs::read_to_string(dir.join(file)).unwrap_or_default();
@@ -65,8 +65,8 @@ pub(super) fn oom_killed(group: &str) -> bool {
         .any(|dir| count(dir, "memory.oom_control") > 0 || count(dir, "memory.events") > 0)
 }
 
-/// Lets the group use that many bytes of swap beside its memory, which is limited already. Where the kernel does not
-/// count swap (`swapaccount=0`), nothing can be limited.
+/// Limits the cgroup to `bytes` of swap in addition to its memory limit, which must already be set.
+/// Does nothing if swap accounting is disabled (`swapaccount=0`).
 pub(super) fn limit_swap(group: &str, bytes: i64) -> Result<(), String> {
     let named = |path: &Path, err: io::Error| format!("{}: {err}", path.display());
     for dir in directories(group).map_err(|err| named(Path::new(group), err))? {
@@ -89,14 +89,14 @@ pub(super) fn limit_swap(group: &str, bytes: i64) -> Result<(), String> {
     Ok(())
 }
 
-/// What a file of the group says, in whatever hierarchy it is.
+/// Reads a cgroup file from the first hierarchy that has it.
 pub(super) fn read(group: &str, file: &str) -> Option<String> {
     let found = directories(group).ok()?.into_iter();
     let mut texts = found.filter_map(|dir| fs::read_to_string(dir.join(file)).ok());
     texts.next()
 }
 
-/// Writes to a file of the group. `false` if no hierarchy has it.
+/// Writes to a cgroup file. Returns `false` if no hierarchy has the file.
 pub(super) fn write(group: &str, file: &str, value: &str) -> io::Result<bool> {
     let paths = directories(group)?.into_iter().map(|dir| dir.join(file));
     let Some(path) = paths.into_iter().find(|path| path.exists()) else {
@@ -111,35 +111,35 @@ pub(super) fn write(group: &str, file: &str, value: &str) -> io::Result<bool> {
     }
 }
 
-/// Whether the processes of the group are stopped where they are.
+/// Returns whether the cgroup is frozen.
 pub(super) fn is_frozen(group: &str) -> bool {
     let unified = read(group, "cgroup.events");
     let frozen = unified.is_some_and(|text| text.lines().any(|line| line == "frozen 1"));
     frozen || read(group, "freezer.state").is_some_and(|state| state.trim() == "FROZEN")
 }
 
-/// Stops the processes of the group where they are, or lets them go on.
+/// Freezes or thaws the cgroup, and waits for the change to take effect.
 pub(super) fn freeze(group: &str, frozen: bool) -> io::Result<()> {
     let state = if frozen { "FROZEN" } else { "THAWED" };
     let known = write(group, "freezer.state", state)?
         || write(group, "cgroup.freeze", if frozen { "1" } else { "0" })?;
     if !known {
         return Err(io::Error::other(
-            "this host has no freezer for control groups",
+            "the cgroup freezer is not available on this host",
         ));
     }
-    // The kernel tells of it in one of the two hierarchies only.
-    for _ in 0..FREEZE_LOOKS {
+    // Polls because only cgroup v2 sends a notification.
+    for _ in 0..FREEZE_POLLS_MAX {
         if is_frozen(group) == frozen {
             return Ok(());
         }
-        std::thread::sleep(FREEZE_LOOK);
+        std::thread::sleep(FREEZE_POLL_INTERVAL);
         if frozen {
             // A process that was forked meanwhile may have been missed.
             write(group, "freezer.state", state)?;
         }
     }
-    let text = "a process does not stop: it waits for a disk or a network file system";
+    let text = "timed out freezing or thawing the cgroup: a process may be blocked on a disk or a network file system";
     let _ = write(group, "freezer.state", "THAWED");
     let _ = write(group, "cgroup.freeze", "0");
     Err(io::Error::other(text))
@@ -157,7 +157,7 @@ fn nested_groups(dir: &Path) -> Vec<PathBuf> {
     groups
 }
 
-/// The processes in a directory of a hierarchy and below it.
+/// Returns the PIDs in one cgroup directory and its descendants.
 fn processes_in(dir: &Path) -> io::Result<BTreeSet<i32>> {
     let mut pids = BTreeSet::new();
     for group in nested_groups(dir) {
@@ -171,7 +171,7 @@ fn processes_in(dir: &Path) -> io::Result<BTreeSet<i32>> {
     Ok(pids)
 }
 
-/// The processes in the group and those below it.
+/// Returns the PIDs in the cgroup and its descendants, across all hierarchies.
 pub(super) fn processes(group: &str) -> io::Result<BTreeSet<i32>> {
     let mut pids = BTreeSet::new();
     for dir in directories(group)? {
@@ -180,10 +180,10 @@ pub(super) fn processes(group: &str) -> io::Result<BTreeSet<i32>> {
     Ok(pids)
 }
 
-/// Kills every process in the group and those below it, also if they are frozen.
+/// Kills every process in the cgroup and its descendants, even if they are frozen.
 pub(super) fn kill(group: &str) -> io::Result<()> {
     kill_all(group)?;
-    // In the old hierarchy the dead wait to be thawed.
+    // In cgroup v1, frozen processes die only after they are thawed.
     write(group, "freezer.state", "THAWED").map(drop)
 }
 
@@ -192,7 +192,7 @@ fn kill_all(group: &str) -> io::Result<()> {
         if fs::write(dir.join("cgroup.kill"), "1").is_ok() {
             continue;
         }
-        // A process may fork while its group is read: until nobody new turns up.
+        // Processes may fork while the cgroup is being read, so repeat until no new PID appears.
         let mut seen = BTreeSet::new();
         loop {
             let found = processes_in(&dir)?;
@@ -205,7 +205,8 @@ fn kill_all(group: &str) -> io::Result<()> {
                 seen.insert(pid);
                 handles.extend(Handle::open(pid)?.map(|handle| (pid, handle)));
             }
-            // Who is still listed after it was opened belongs to the group, whoever had its number before.
+            // Guards against PID reuse: a PID that is still listed after its pidfd was opened
+            // belongs to the cgroup.
             let found = processes_in(&dir)?;
             for (_, handle) in handles.iter().filter(|(pid, _)| found.contains(pid)) {
                 handle.signal(libc::SIGKILL)?;
@@ -215,7 +216,7 @@ fn kill_all(group: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the group and those below it. Its processes have ended.
+/// Removes the cgroup and its descendants. Their processes must have exited.
 pub(super) fn remove(group: &str) -> Result<(), RuntimeError> {
     let failed = |dir: &Path, err: io::Error| RuntimeError::Failed {
         step: "remove cgroup",

@@ -1,7 +1,8 @@
-//! Deletes directory trees that nothing refers to any more, without making anything wait long for it.
+//! Deletes unreferenced directory trees in the background.
 //!
-//! A container can leave millions of files, and on some disks each takes milliseconds. The caller first renames the tree to
-//! a place that it sweeps at start-up, so a deletion may be cut short at any point.
+//! A container can leave millions of files, and on some disks each takes milliseconds to delete.
+//! The caller first renames the tree into a directory that it cleans at start-up, so a deletion may
+//! be interrupted at any point.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use tokio::sync::oneshot;
 use super::tree::remove_tree;
 use crate::timing::DELETION_WAIT;
 
-/// Starts deleting `paths` on a detached thread, which does not delay the end of the process. Failures are logged.
+/// Starts deleting `paths` on a detached thread, which does not delay process exit. Failures are
+/// logged.
 pub(crate) fn start(paths: Vec<PathBuf>) -> oneshot::Receiver<io::Result<()>> {
     let (done, result) = oneshot::channel();
     if paths.is_empty() {
@@ -29,15 +31,16 @@ pub(crate) fn start(paths: Vec<PathBuf>) -> oneshot::Receiver<io::Result<()>> {
     };
     let thread = std::thread::Builder::new().name("delete".to_owned());
     if let Err(error) = thread.spawn(delete) {
-        tracing::warn!(%error, "unused files stay until swarmd restarts");
+        tracing::warn!(%error, "cannot start the deletion thread; unused files stay until swarmd restarts");
     }
     result
 }
 
-/// Deletes `path`. Returns after [`DELETION_WAIT`] at the latest; the rest is then deleted in the background.
+/// Deletes `path`. Returns after [`DELETION_WAIT`] at the latest; the rest is then deleted in the
+/// background.
 ///
 /// # Errors
-/// The deletion has failed within that time.
+/// Fails if the deletion fails within that time.
 pub(crate) async fn delete(path: PathBuf) -> io::Result<()> {
     match tokio::time::timeout(DELETION_WAIT, start(vec![path])).await {
         Ok(Ok(deleted)) => deleted,

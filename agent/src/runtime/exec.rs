@@ -1,8 +1,7 @@
-//! The agent's end of a process that enters a container; the other end is
-//! [`super::shim::exec`].
+//! The agent's side of `exec`. The shim's side is [`super::shim::exec`].
 //!
-//! Input and output are two loops that never wait for each other: a process may write much before it
-//! reads, and read nothing for ever.
+//! Input and output run in two independent loops, because a process may write a lot before it
+//! reads, or never read at all.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -24,15 +23,15 @@ use super::{ExecConfig, ExecInput, ExecOutput, ExecSession, RuntimeError};
 use crate::process::{Process, everybody, kill_family};
 use crate::timing::SHIM_MAX;
 
-/// Pieces on their way in each direction.
+/// Channel capacity in each direction, in chunks.
 const QUEUE: usize = 4;
-/// Largest piece of output.
+/// Maximum size of an output chunk, in bytes.
 const PIECE: usize = 256 << 10;
-/// Output is read into what is left of the last piece's memory if that is at least so much.
+/// The read buffer is reused while it has at least this many bytes of spare capacity.
 const PIECE_MIN: usize = 8 << 10;
-/// When the process has ended, what it wrote before is in its pipes, which hold no more than this. Processes
-/// that it left behind may go on writing.
-const REST: usize = 1 << 20;
+/// Maximum bytes drained from a pipe after the process exits. The pipe holds no more than this, and
+/// leftover child processes could otherwise keep writing forever.
+const DRAIN_MAX: usize = 1 << 20;
 
 fn failed(reason: impl std::fmt::Display) -> RuntimeError {
     RuntimeError::Failed {
@@ -41,8 +40,9 @@ fn failed(reason: impl std::fmt::Display) -> RuntimeError {
     }
 }
 
-/// Starts the process. Fails only if there is nobody to start it; why it could not
-/// run comes out of the session as exit code 126 with a sentence before.
+/// Starts a process in the container. Fails only if the request is invalid or the exec shim cannot
+/// be spawned. If the process itself cannot start, the session yields an error message and exit
+/// code 126.
 pub(super) async fn start(
     shim_exe: &Path,
     dir: &Path,
@@ -95,7 +95,7 @@ pub(super) async fn start(
     let (input, input_receiver) = mpsc::channel(QUEUE);
     let (output_sender, output) = mpsc::channel(QUEUE);
     let (begun, begins) = oneshot::channel();
-    // Ends with the session: when its receiver is dropped or the process has ended.
+    // Ends when the session's receiver is dropped or the process exits.
     tokio::spawn(async move {
         let mut entered = None;
         let gone = async {
@@ -106,39 +106,39 @@ pub(super) async fn start(
         };
         let begin = |process: Option<Process>| {
             entered = process;
-            // Nobody may wait for it any more.
+            // The caller may have been cancelled.
             let _ = begun.send(process.map_or(0, |process| process.pid));
         };
         let code = tokio::select! {
             () = gone => None,
-            code = converse(&mut channel, &request, begin, input_receiver, &output_sender) => code,
+            code = run_session(&mut channel, &request, begin, input_receiver, &output_sender) => code,
         };
-        // Without an exit code the shim kills its process now, if it still runs, and ends.
+        // Closing the socket makes the shim kill the process, if it is still running, and exit.
         drop(channel);
         let pid = shim.id().and_then(|pid| Process::find(pid.cast_signed()));
         match tokio::time::timeout(SHIM_MAX, shim.wait()).await {
             Ok(Ok(_)) => {}
             Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
-            // The container stops processes on their way in.
+            // The container can stop a process (SIGSTOP) while that process is entering it.
             Err(_) => {
                 let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, everybody));
                 let killed = tokio::task::spawn_blocking(kill).await;
-                tracing::warn!(?killed, "an exec was stuck on its way into the container");
+                tracing::warn!(?killed, "killed an exec process that was stuck entering the container");
             }
         }
-        // Unless it was killed itself.
+        // The shim may itself have been killed, so kill the process from here too.
         if code.is_none()
             && let Some(process) = entered
         {
             let kill = move || exec::kill(&group, process);
             match tokio::task::spawn_blocking(kill).await {
                 Ok(Ok(())) => {}
-                other => tracing::warn!(?other, "cannot end a process that nobody wants"),
+                other => tracing::warn!(?other, "cannot kill an abandoned exec process"),
             }
         }
     });
     Ok(ExecSession {
-        // If it cannot be started, the session says why.
+        // If the process cannot start, the session reports the reason.
         pid: begins.await.unwrap_or(0),
         input,
         output,
@@ -148,14 +148,14 @@ pub(super) async fn start(
 /// The socket to the shim.
 struct Channel {
     stream: UnixStream,
-    /// Frames that were not taken yet.
+    /// Received bytes not yet parsed into frames.
     received: Vec<u8>,
-    /// Descriptors that came with them.
+    /// File descriptors received with those bytes.
     streams: Vec<OwnedFd>,
 }
 
 impl Channel {
-    /// The next frame; `None` when the shim has gone.
+    /// Returns the next frame, or `None` once the shim has exited.
     async fn next(&mut self) -> Option<(u8, Vec<u8>)> {
         loop {
             if let Some(frame) = take_frame(&mut self.received).ok()? {
@@ -170,7 +170,7 @@ impl Channel {
     }
 }
 
-/// Reads what is there, with descriptors.
+/// Reads the available bytes and any file descriptors sent with them.
 fn receive(
     stream: &UnixStream,
     received: &mut Vec<u8>,
@@ -184,7 +184,7 @@ fn receive(
     let length = message.bytes;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control {
-            // SAFETY: just received, owned by nobody else.
+            // SAFETY: the descriptors were just received and have no other owner.
             streams.extend(
                 fds.into_iter()
                     .map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }),
@@ -195,16 +195,17 @@ fn receive(
     Ok(length)
 }
 
-/// From the request to the exit code, which is the last output. `None` if the shim or the client has gone before.
-async fn converse(
+/// Sends the request, relays the streams, and sends the exit code as the last output. Returns
+/// `None` if the shim or the client disconnects first.
+async fn run_session(
     channel: &mut Channel,
     request: &[u8],
     begin: impl FnOnce(Option<Process>),
     input: mpsc::Receiver<ExecInput>,
     output: &mpsc::Sender<ExecOutput>,
 ) -> Option<i32> {
-    let asked = channel.stream.write_all(&frame(b's', request)).await;
-    let begun = match asked {
+    let written = channel.stream.write_all(&frame(b's', request)).await;
+    let begun = match written {
         Ok(()) => channel.next().await,
         Err(_) => None,
     };
@@ -213,9 +214,9 @@ async fn converse(
             begin(serde_json::from_slice(&process).ok().flatten());
             let streams = std::mem::take(&mut channel.streams);
             match Streams::new(streams) {
-                // It is detached.
+                // A detached process has no streams.
                 Ok(None) => exit_code(channel).await,
-                Ok(Some(streams)) => streams.carry(channel, input, output).await,
+                Ok(Some(streams)) => streams.relay(channel, input, output).await,
                 Err(err) => {
                     tracing::warn!(%err, "cannot use the streams of an exec");
                     None
@@ -230,14 +231,14 @@ async fn converse(
         None => None,
     };
     if code.is_none() {
-        let sentence = "exec ended: the process that looks after it is gone\n";
-        let _ = output.send(ExecOutput::Stderr(sentence.into())).await;
+        let message = "exec failed: the exec shim exited unexpectedly\n";
+        let _ = output.send(ExecOutput::Stderr(message.into())).await;
     }
     let _ = output.send(ExecOutput::Exit(code.unwrap_or(255))).await;
     code
 }
 
-/// What the shim says at the end of the process; `None` if the shim has gone before.
+/// Waits for the shim to report the exit code. Returns `None` if the shim exits first.
 async fn exit_code(channel: &mut Channel) -> Option<i32> {
     match channel.next().await {
         Some((b'x', code)) => code.try_into().ok().map(i32::from_be_bytes),
@@ -245,16 +246,17 @@ async fn exit_code(channel: &mut Channel) -> Option<i32> {
     }
 }
 
-/// Our ends of the process's streams.
+/// The agent's ends of the process's standard streams.
 struct Streams {
     stdin: pipe::Sender,
     stdout: pipe::Receiver,
-    /// None: they all are one terminal.
+    /// `None` if the process uses a terminal, which carries all three streams.
     stderr: Option<pipe::Receiver>,
 }
 
 impl Streams {
-    /// Of what the shim has sent, if that is anything. To the runtime a terminal is like a pipe.
+    /// Wraps the descriptors sent by the shim; `None` if it sent none. Tokio can treat a terminal
+    /// as a pipe.
     fn new(streams: Vec<OwnedFd>) -> io::Result<Option<Self>> {
         let mut streams = streams.into_iter();
         let streams = match (streams.next(), streams.next(), streams.next()) {
@@ -269,13 +271,14 @@ impl Streams {
                 stdout: pipe::Receiver::from_owned_fd_unchecked(terminal)?,
                 stderr: None,
             },
-            _ => return Err(io::Error::other("they were not all sent")),
+            _ => return Err(io::Error::other("the exec shim sent an incomplete set of streams")),
         };
         Ok(Some(streams))
     }
 
-    /// Until the process has ended and its output is passed on. Returns its exit code, `None` if the shim has gone.
-    async fn carry(
+    /// Relays the streams until the process has exited and all its output is forwarded. Returns the
+    /// exit code, or `None` if the shim exits first.
+    async fn relay(
         self,
         channel: &mut Channel,
         input: mpsc::Receiver<ExecInput>,
@@ -304,14 +307,15 @@ impl Streams {
     }
 }
 
-/// Passes input on. Never returns: output may follow when there is no more input, or nobody reads it.
+/// Forwards input. Never returns, because output may continue after the input ends or the process
+/// stops reading.
 async fn pass_input(mut stdin: pipe::Sender, terminal: bool, mut input: mpsc::Receiver<ExecInput>) {
     while let Some(next) = input.recv().await {
         match next {
-            // Fails when the process has closed its input; the client may keep the rest.
+            // Fails if the process has closed its input; the remaining input is discarded.
             ExecInput::Stdin(data) if stdin.write_all(&data).await.is_err() => break,
             ExecInput::Stdin(_) => {}
-            // A terminal is never closed: end of input is a character there.
+            // A terminal is never closed: EOF is sent to it as a character.
             ExecInput::Close if terminal => {}
             ExecInput::Close => break,
             ExecInput::Resize(rows, columns) => stdio::resize(&stdin.as_fd(), rows, columns),
@@ -321,7 +325,7 @@ async fn pass_input(mut stdin: pipe::Sender, terminal: bool, mut input: mpsc::Re
     std::future::pending().await
 }
 
-/// Passes one stream of output on, until it ends or its process has `ended` and nothing is left of it.
+/// Forwards one output stream until EOF, or until `ended` is cancelled and the stream is drained.
 async fn pass_output(
     stream: pipe::Receiver,
     wrap: fn(Bytes) -> ExecOutput,
@@ -346,12 +350,12 @@ async fn pass_output(
                 }
             }
             Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
-            // A terminal whose other side is closed says EIO.
+            // Reading a terminal whose other side is closed returns EIO.
             _ => return,
         }
     }
-    // The kernel itself is asked for the rest: the runtime may not have heard yet that there is some.
-    let mut left = REST;
+    // Read directly from the kernel: tokio may not have seen the readiness event yet.
+    let mut left = DRAIN_MAX;
     let mut piece = vec![0; PIECE];
     while left > 0 {
         match nix::unistd::read(&stream, &mut piece) {

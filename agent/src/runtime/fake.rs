@@ -1,9 +1,9 @@
-//! A runtime that only remembers: what was asked of it, and the containers that would be there.
+//! A fake runtime for tests that records calls and tracks container state in memory.
 //!
-//! It outlives the agent that uses it, as containers do. [`Fuse`] stops all calls at a chosen
-//! point, as `kill -9` would.
+//! It outlives the agent that uses it, as real containers do. [`Fuse`] halts all calls at a chosen
+//! point to simulate `kill -9`.
 
-mod personal;
+mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use bytes::Bytes;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth};
 use tokio::sync::{mpsc, watch};
 
-use super::people::Image;
+use super::image_service::Image;
 use super::{
     Container, ContainerConfig, ContainerState, ExecConfig, ExecOutput, ExecSession, Exit, LogLine,
     LogOptions, LogStream, Runtime, RuntimeError,
 };
 use crate::owner::Owner;
 
-/// Counts points passed by the fakes; once it has burnt down, every call hangs for ever.
+/// A crash simulator that counts the crash points passed by the fakes. Once the count reaches zero,
+/// every call hangs forever.
 #[derive(Debug)]
 pub struct Fuse {
     left: watch::Sender<Option<u32>>,
@@ -35,24 +36,24 @@ impl Default for Fuse {
 }
 
 impl Fuse {
-    /// Lets this many more points pass.
+    /// Sets the number of crash points until the simulated crash.
     pub fn arm(&self, points: u32) {
         self.left.send_replace(Some(points));
     }
 
-    /// Lets everything pass again (calls that hang stay hung).
+    /// Disables the fuse. Calls that already hang stay hung.
     pub fn disarm(&self) {
         self.left.send_replace(None);
     }
 
-    /// Returns when it has burnt down.
+    /// Waits until the count reaches zero.
     pub async fn burnt(&self) {
         let mut left = self.left.subscribe();
-        // The sender is ours: it cannot be gone.
+        // Cannot fail: `self` owns the sender.
         let _ = left.wait_for(|left| *left == Some(0)).await;
     }
 
-    /// A point in a call, before or after its effect.
+    /// Marks a crash point, before or after the effect of a call.
     pub async fn point(&self) {
         let mut burnt = false;
         self.left.send_if_modified(|left| match left {
@@ -73,58 +74,58 @@ impl Fuse {
     }
 }
 
-/// A container that would be there.
+/// A container of the fake runtime.
 #[derive(Clone, Debug)]
 pub struct FakeContainer {
-    /// As it was asked for.
+    /// The configuration that the container was created with.
     pub config: ContainerConfig,
-    /// How far it is.
+    /// The current lifecycle state.
     pub state: ContainerState,
 }
 
-/// What the fake remembers, and how it is to behave.
+/// The fake runtime's recorded state and configured behaviour.
 #[derive(Clone, Debug, Default)]
 pub struct FakeRuntimeState {
-    /// "pull nginx", "start <ID>", in order.
+    /// The calls received, in order, such as `pull nginx` and `start <ID>`.
     pub calls: Vec<String>,
-    /// By ID.
+    /// Containers by ID.
     pub containers: BTreeMap<String, FakeContainer>,
-    /// How often each was started.
+    /// Number of starts, by container ID.
     pub starts: BTreeMap<String, u32>,
     /// The grace period of each container's last stop, by ID.
     pub stop_graces: BTreeMap<String, Duration>,
     /// Images on the node.
     pub images: BTreeSet<String>,
-    /// What there is to say about them, by name; others are bare.
+    /// Image metadata by name. Images without an entry get minimal defaults.
     pub details: BTreeMap<String, Image>,
     /// IDs of the containers that are paused.
     pub paused: BTreeSet<String>,
-    /// Pulling one of these answers that there is no such image.
+    /// Images whose pull fails with "no such image".
     pub missing_images: BTreeSet<String>,
-    /// Pulling fails with this.
+    /// If set, every pull fails with this reason.
     pub pull_error: Option<String>,
-    /// Stopping never returns and ends nothing.
+    /// If set, containers ignore SIGTERM and `stop` hangs forever.
     pub stubborn: bool,
     /// Exit code of every exec.
     pub exec_exit: i32,
     /// The health check that every image has.
     pub health: Option<HealthConfig>,
-    /// Exit at once with this code when started.
+    /// If set, containers exit with this code as soon as they start.
     pub exit_at_once: Option<i32>,
-    /// So many of the next such calls panic before their effect, by call: "create a".
+    /// How many more times each call, such as "create a", panics before taking effect.
     pub panics: BTreeMap<String, u32>,
 }
 
-/// The fake.
+/// An in-memory [`Runtime`] for tests.
 #[derive(Debug, Default)]
 pub struct FakeRuntime {
     state: watch::Sender<FakeRuntimeState>,
-    /// Stops the world.
+    /// Halts all calls to simulate a crash.
     pub fuse: Arc<Fuse>,
 }
 
 impl FakeRuntime {
-    /// A fake that shares its fuse with others.
+    /// Creates a fake runtime that shares `fuse` with other fakes.
     #[must_use]
     pub fn new(fuse: Arc<Fuse>) -> Arc<Self> {
         Arc::new(Self {
@@ -133,30 +134,30 @@ impl FakeRuntime {
         })
     }
 
-    /// What it remembers now.
+    /// Returns a copy of the current state.
     #[must_use]
     pub fn state(&self) -> FakeRuntimeState {
         self.state.borrow().clone()
     }
 
-    /// Looks at it, where a copy would cost.
+    /// Calls `look` with the current state, without copying it.
     pub fn look<T>(&self, look: impl FnOnce(&FakeRuntimeState) -> T) -> T {
         look(&self.state.borrow())
     }
 
-    /// Changes what it remembers or how it behaves.
+    /// Modifies the recorded state or the configured behaviour.
     pub fn change(&self, change: impl FnOnce(&mut FakeRuntimeState)) {
         self.state.send_modify(change);
     }
 
-    /// Returns once this is true of it.
+    /// Waits until `fact` holds for the state.
     pub async fn wait_for(&self, fact: impl FnMut(&FakeRuntimeState) -> bool) {
         let mut state = self.state.subscribe();
-        // The sender is ours: it cannot be gone.
+        // Cannot fail: `self` owns the sender.
         let _ = state.wait_for(fact).await;
     }
 
-    /// The container's process ends by itself.
+    /// Simulates the container's process exiting with `code`.
     pub fn exit(&self, id: &str, code: i32) {
         self.change(|state| {
             if let Some(container) = state.containers.get_mut(id) {
@@ -330,7 +331,7 @@ impl Runtime for FakeRuntime {
         let (answers, output) = mpsc::channel(4);
         let code = self.look(|state| state.exec_exit);
         let echo = Bytes::from(config.command.join(" "));
-        // Ends by itself: at the latest when both ends are dropped.
+        // Ends at the latest when the session is dropped.
         tokio::spawn(async move {
             let _ = answers.send(ExecOutput::Stdout(echo)).await;
             let _ = answers.send(ExecOutput::Exit(code)).await;

@@ -1,4 +1,4 @@
-//! What people do with the files of their containers: copies in and out, what has changed, volumes that are filled.
+//! Access to a container's files: `cp`, `export`, `diff`, and populating volumes from the image.
 
 pub(crate) mod changes;
 pub(crate) mod pack;

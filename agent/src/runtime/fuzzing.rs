@@ -1,8 +1,9 @@
-//! Entry points for fuzzing: layers, registries' answers, image configurations, users' tables, logs.
+//! Fuzzing entry points for layers, registry responses, image configurations, passwd and group
+//! files, and logs.
 //!
-//! Each function takes what somebody else may send and panics when a rule is broken;
-//! `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`. Layers are
-//! unpacked for real, so that needs root.
+//! Each function takes untrusted input and panics if an invariant is violated; `seeds` provides
+//! valid inputs. Built only with the `fuzzing` feature. Layers are really unpacked, which needs
+//! root.
 
 use std::fs;
 use std::io::Write as _;
@@ -23,14 +24,14 @@ use super::spec::user::{self, UserSpec};
 use super::tree::remove_tree;
 use crate::owner::Owner;
 
-/// What one layer may take here.
+/// Maximum unpacked size of one layer, in bytes.
 const LAYER_MAX: u64 = 1 << 20;
 
-/// An archive. The first byte chooses how the rest is packed: as it is, or with the checksums of
-/// its headers set right, and then plain, by gzip or by zstd. Whatever is in it stays in its
-/// directory and within its limit.
+/// Fuzzes layer unpacking. The first byte selects how the rest is used: unchanged, or with
+/// corrected header checksums and then plain, gzip or zstd. Checks that unpacking stays inside its
+/// directory and its size limit.
 pub fn layer(data: &[u8]) {
-    thread_local!(static BENCH: Bench = Bench::new());
+    thread_local!(static SCRATCH: Scratch = Scratch::new());
     let Some((&form, rest)) = data.split_first() else {
         return;
     };
@@ -38,26 +39,26 @@ pub fn layer(data: &[u8]) {
         0 => rest.to_vec(),
         1 => with_checksums(rest),
         2 => gzip(&with_checksums(rest)),
-        _ => zstd::encode_all(&*with_checksums(rest), 1).expect("memory takes all"),
+        _ => zstd::encode_all(&*with_checksums(rest), 1).expect("writing to memory cannot fail"),
     };
-    BENCH.with(|bench| {
-        if let Err(LayerError::WrongContents { found, .. }) = bench.unpack(&archive, "sha256:0") {
-            // All of it was taken but for the name.
-            bench
+    SCRATCH.with(|scratch| {
+        if let Err(LayerError::WrongContents { found, .. }) = scratch.unpack(&archive, "sha256:0") {
+            // Only the digest was wrong, so unpacking with the right digest must succeed.
+            scratch
                 .unpack(&archive, &found)
                 .expect("the same archive again");
         }
     });
 }
 
-/// A directory for layers, with neighbours that must not be touched.
-struct Bench {
+/// A scratch directory for layers, with sibling files that unpacking must not touch.
+struct Scratch {
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Scratch {
     fn new() -> Self {
-        // In memory, unless somebody says where.
+        // Use tmpfs unless `TMPDIR` is set.
         let memory = Path::new("/dev/shm");
         let dir = match memory.is_dir() && std::env::var_os("TMPDIR").is_none() {
             true => tempfile::tempdir_in(memory),
@@ -65,7 +66,7 @@ impl Bench {
         };
         let dir = dir.expect("a directory can be made");
         fs::create_dir(dir.path().join("victim")).expect("it is empty");
-        fs::write(dir.path().join("victim/file"), "untouched").expect("it is ours");
+        fs::write(dir.path().join("victim/file"), "untouched").expect("the scratch directory is accessible");
         Self { dir }
     }
 
@@ -73,7 +74,7 @@ impl Bench {
         let path = |name: &str| self.dir.path().join(name);
         fs::File::create(path("archive"))
             .and_then(|mut file| file.write_all(archive))
-            .expect("it is ours");
+            .expect("the scratch directory is accessible");
         fs::create_dir(path("fs")).expect("it was removed before");
         let file = fs::File::open(path("archive")).expect("just written");
         let result = layer::unpack(file, &path("fs"), diff_id, LAYER_MAX).map(drop);
@@ -81,33 +82,33 @@ impl Bench {
         check_tree(&path("fs"), &mut left);
         let mut names: Vec<_> = fs::read_dir(self.dir.path())
             .and_then(Iterator::collect::<std::io::Result<Vec<_>>>)
-            .expect("it is ours")
+            .expect("the scratch directory is accessible")
             .iter()
             .map(fs::DirEntry::file_name)
             .collect();
         names.sort();
         assert_eq!(names, ["archive", "fs", "victim"]);
-        assert_eq!(fs::read_dir(path("victim")).expect("it is ours").count(), 1);
+        assert_eq!(fs::read_dir(path("victim")).expect("the scratch directory is accessible").count(), 1);
         let victim = path("victim/file");
-        assert_eq!(fs::read(&victim).expect("it is ours"), b"untouched");
-        let meta = fs::symlink_metadata(&victim).expect("it is ours");
+        assert_eq!(fs::read(&victim).expect("the scratch directory is accessible"), b"untouched");
+        let meta = fs::symlink_metadata(&victim).expect("the scratch directory is accessible");
         assert_eq!((meta.nlink(), meta.mode() & 0o7777 & 0o111), (1, 0));
-        remove_tree(&path("fs")).expect("it is ours");
+        remove_tree(&path("fs")).expect("the scratch directory is accessible");
         result
     }
 }
 
-/// No socket, and no more bytes than allowed.
+/// Checks that the tree has no sockets and holds at most `left` bytes.
 fn check_tree(dir: &Path, left: &mut u64) {
     let mut todo = vec![dir.to_owned()];
     while let Some(dir) = todo.pop() {
-        for entry in fs::read_dir(&dir).expect("root may read all") {
-            let path: PathBuf = entry.expect("root may read all").path();
-            let meta = fs::symlink_metadata(&path).expect("nobody removes it");
+        for entry in fs::read_dir(&dir).expect("root can read every directory") {
+            let path: PathBuf = entry.expect("root can read every directory").path();
+            let meta = fs::symlink_metadata(&path).expect("the entry was just listed");
             let kind = meta.file_type();
             assert!(!kind.is_socket(), "{path:?}");
             if kind.is_file() {
-                // Each name of a file with several counts its share.
+                // Each hard link counts its share of the file's size.
                 *left = left
                     .checked_sub(meta.len() / meta.nlink())
                     .expect("more was unpacked than allowed");
@@ -119,8 +120,8 @@ fn check_tree(dir: &Path, left: &mut u64) {
     }
 }
 
-/// The archive with the checksum of every header as it should be: a mutation inside a header
-/// then reaches what reads it.
+/// Returns the archive with every header checksum corrected, so that mutated headers reach the
+/// parser.
 fn with_checksums(data: &[u8]) -> Vec<u8> {
     let mut archive = data.to_vec();
     let mut at = 0;
@@ -143,22 +144,22 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
 
 fn gzip(data: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    encoder.write_all(data).expect("memory takes all");
-    encoder.finish().expect("memory takes all")
+    encoder.write_all(data).expect("writing to memory cannot fail");
+    encoder.finish().expect("writing to memory cannot fail")
 }
 
-/// What a registry answers, and what an image says of itself: a manifest or index, or an image
-/// configuration. From every configuration that is taken, a container is built that the runtime
-/// understands, or a sentence.
+/// Fuzzes the parsers of registry responses: manifests, indexes, image configurations, challenges,
+/// tokens and errors. Every accepted image configuration must yield either a valid OCI spec or a
+/// fatal error.
 pub fn registry_answer(data: &[u8]) {
-    if let Ok(manifest) = pull::parse_manifest(data) {
-        let _ = pull::platforms(&manifest);
+    if let Ok(manifest) = pull::manifest::parse_manifest(data) {
+        let _ = pull::manifest::platforms(&manifest);
     }
     if let Ok(text) = std::str::from_utf8(data) {
         let _ = pull::parse(text);
-        let _ = registry::parse_challenges(text);
+        let _ = registry::auth::parse_challenges(text);
     }
-    if let Ok(token) = registry::parse_token(data) {
+    if let Ok(token) = registry::auth::parse_token(data) {
         assert!(!token.is_empty());
     }
     let _ = registry::parse_errors(data);
@@ -170,7 +171,8 @@ pub fn registry_answer(data: &[u8]) {
     container(&image, ContainerSpec::default());
 }
 
-/// A container of this image and spec: built for the runtime, or refused with a sentence.
+/// Builds an OCI spec from `image` and `spec`, and checks that the result is valid or a fatal
+/// error.
 fn container(image: &ImageConfig, spec: ContainerSpec) {
     let config = ContainerConfig {
         log: None,
@@ -209,11 +211,11 @@ fn container(image: &ImageConfig, spec: ContainerSpec) {
     }
 }
 
-/// A container of a plain image as a task asks for it. What the managers accept is built, or
-/// refused with a sentence that no other attempt will change.
+/// Builds the OCI spec for a task's container with a minimal image. Any spec that the managers
+/// accept must either build or fail with a permanent error.
 ///
 /// # Errors
-/// That sentence.
+/// Returns the error message if the configuration is rejected.
 pub fn build(config: &ContainerConfig) -> Result<(), String> {
     let image = bundle::ImageProcess {
         cmd: vec!["sh".into()],
@@ -241,7 +243,7 @@ pub fn build(config: &ContainerConfig) -> Result<(), String> {
     }
 }
 
-/// Where the parts of an image are: addresses of its registry, whatever the reference.
+/// Checks that the URLs built from any image reference point to that image's registry.
 pub fn image_urls(image: &ImageRef) {
     let at = registry::url(image, &[], "manifests", image.tag().unwrap_or("latest"));
     let at = at.expect("a reference has an address");
@@ -253,7 +255,8 @@ pub fn image_urls(image: &ImageRef) {
     assert!(registry == "docker.io" || registry.starts_with(host) || registry.starts_with('['));
 }
 
-/// A user as a task or an image names it, /etc/passwd and /etc/group, with zero bytes between them.
+/// Fuzzes user lookup. The input is a user spec, `/etc/passwd` and `/etc/group`, separated by NUL
+/// bytes.
 pub fn users(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let mut parts = text.splitn(3, '\0');
@@ -268,15 +271,15 @@ pub fn users(data: &[u8]) {
             assert!(!identity.home.is_empty());
             assert!(identity.groups.is_sorted_by(|a, b| a < b));
             assert!(identity.groups.contains(&identity.gid));
-            // The kernel takes the highest number for "no change".
+            // The kernel interprets `u32::MAX` as "leave unchanged".
             let all = identity.groups.iter().chain([&identity.uid]);
             assert!(all.max() < Some(&u32::MAX));
         }
-        Err(sentence) => assert!(sentence.len() <= 100 + 8 * user.len(), "{sentence}"),
+        Err(message) => assert!(message.len() <= 100 + 8 * user.len(), "{message}"),
     }
 }
 
-/// Records of a container's log, and frames of an `exec`.
+/// Fuzzes the parsers of log records and `exec` frames.
 pub fn log_and_exec(data: &[u8]) {
     for record in data.split(|byte| *byte == b'\n') {
         if let Some(line) = file::parse(record) {
@@ -293,15 +296,15 @@ pub fn log_and_exec(data: &[u8]) {
     assert_eq!(pending, data[taken..]);
 }
 
-/// Valid inputs.
+/// Valid inputs that seed the fuzzer.
 pub mod seeds {
     use super::*;
     use crate::runtime::images::store::digest_of;
 
     fn archive(fill: impl FnOnce(&mut tar::Builder<Vec<u8>>) -> std::io::Result<()>) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
-        fill(&mut builder).expect("memory takes all");
-        builder.into_inner().expect("memory takes all")
+        fill(&mut builder).expect("writing to memory cannot fail");
+        builder.into_inner().expect("writing to memory cannot fail")
     }
 
     fn entry(
@@ -315,14 +318,14 @@ pub mod seeds {
         header.set_entry_type(kind);
         header.set_mode(0o755);
         header.set_size(data.len() as u64);
-        // Not `set_path`, which is too polite for what belongs in here.
+        // Bypasses `set_path`, which rejects the malicious paths needed here.
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
         header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
         header.set_cksum();
         builder.append(&header, data)
     }
 
-    /// For [`super::layer`].
+    /// Seeds for [`super::layer`].
     #[must_use]
     pub fn layer() -> Vec<Vec<u8>> {
         use tar::EntryType as Kind;
@@ -373,12 +376,12 @@ pub mod seeds {
             all.push([&[form], archive.as_slice()].concat());
         }
         all.push([&[0], gzip(&plain).as_slice()].concat());
-        let packed = zstd::encode_all(&*plain, 1).expect("memory takes all");
+        let packed = zstd::encode_all(&*plain, 1).expect("writing to memory cannot fail");
         all.push([&[0], packed.as_slice()].concat());
         all
     }
 
-    /// For [`super::registry_answer`].
+    /// Seeds for [`super::registry_answer`].
     #[must_use]
     pub fn registry_answer() -> Vec<Vec<u8>> {
         let digest = digest_of(b"x");
@@ -401,7 +404,7 @@ pub mod seeds {
         ]
     }
 
-    /// For [`super::users`].
+    /// Seeds for [`super::users`].
     #[must_use]
     pub fn users() -> Vec<Vec<u8>> {
         [
@@ -413,7 +416,7 @@ pub mod seeds {
         .to_vec()
     }
 
-    /// For [`super::log_and_exec`].
+    /// Seeds for [`super::log_and_exec`].
     #[must_use]
     pub fn log_and_exec() -> Vec<Vec<u8>> {
         vec![

@@ -6,7 +6,8 @@ use swarm_proto::errors::chain;
 
 const NO_ROOTS: &str = "this machine has no root certificates to verify TLS servers with: install the package ca-certificates";
 
-/// A client that is built on first use. Without root certificates it speaks plain HTTP only, until some are installed.
+/// A client that is built on first use. It supports only plain HTTP until root certificates are
+/// installed.
 #[derive(Debug)]
 pub(crate) struct HttpClient {
     configure: fn(ClientBuilder) -> ClientBuilder,
@@ -30,7 +31,7 @@ impl HttpClient {
     /// Returns the client; its clones share connections.
     ///
     /// # Errors
-    /// No client can be built, not even without root certificates.
+    /// Fails if no client can be built, even without root certificates.
     pub fn get(&self) -> Result<Client, String> {
         let builder = || {
             let agent = concat!("swarm/", env!("CARGO_PKG_VERSION"));

@@ -1,11 +1,11 @@
-//! Images: fetched from registries, unpacked, kept, and dropped when nobody needs them.
+//! Container images: pull, push, load, save, unpacking, storage and garbage collection.
 
 pub(crate) mod archive;
-pub(crate) mod borrowed;
-mod helper;
+pub(crate) mod implicit;
+mod credential_helper;
 pub(crate) mod layer;
 pub(crate) mod load;
-pub mod people;
+pub mod service;
 pub(crate) mod platform;
 pub(crate) mod pull;
 pub(crate) mod push;

@@ -1,4 +1,4 @@
-//! New limits for a container that runs, in both versions of control groups. Blocking.
+//! Updates the resource limits of a running container, for both cgroup v1 and v2. Blocking.
 
 use std::io;
 
@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use super::cgroup;
 
-/// A change of a limit: names of the files that have it, in the older and the newer version, with what to write there.
+/// One limit to change: its description, and the file and value for cgroup v1 and for v2.
 type Change = (&'static str, Vec<(&'static str, String)>);
 
-/// Gives the group the limits of an OCI runtime configuration (`linux.resources`); what it does not name stays. `swap`: bytes
-/// beside the memory, `None` for any.
+/// Applies the `linux.resources` of an OCI spec to the cgroup. Limits that it omits stay unchanged.
+/// `swap` is the swap allowed in addition to memory, in bytes; `None` means unlimited.
 pub(super) fn update(group: &str, resources: &Value, swap: Option<i64>) -> io::Result<()> {
     for (what, files) in changes(resources) {
         let mut known = false;
@@ -37,7 +37,7 @@ fn set(
     swap: Option<i64>,
 ) -> io::Result<bool> {
     match cgroup::write(group, file, value) {
-        // The limit of both together may not be lower.
+        // The memory+swap limit must not be below the memory limit, so raise it first.
         Err(_) if file == "memory.limit_in_bytes" => {
             let memory = resources["memory"]["limit"].as_i64().unwrap_or(0);
             let both = swap.map_or(-1, |swap| memory.saturating_add(swap));
@@ -56,13 +56,13 @@ fn changes(resources: &Value) -> Vec<Change> {
         other => other.to_string(),
     };
     if let Some(shares) = cpu["shares"].as_i64() {
-        // From 2 to 262144 there, from 1 to 10000 here.
+        // Maps v1 shares (2 to 262144) to a v2 weight (1 to 10000).
         let weight = 1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142;
         let files = vec![
             ("cpu.shares", shares.to_string()),
             ("cpu.weight", weight.to_string()),
         ];
-        changes.push(("shares of processors", files));
+        changes.push(("CPU shares", files));
     }
     let (quota, period) = (cpu["quota"].as_i64(), cpu["period"].as_i64());
     if let Some(period) = period {
@@ -71,27 +71,27 @@ fn changes(resources: &Value) -> Vec<Change> {
             quota.map_or("max".to_owned(), |q| q.to_string())
         );
         changes.push((
-            "processors",
+            "CPU time",
             vec![("cpu.cfs_period_us", period.to_string()), ("cpu.max", both)],
         ));
     }
     if let Some(quota) = quota {
         let both = format!("{quota} {}", period.unwrap_or(100_000));
         changes.push((
-            "processors",
+            "CPU time",
             vec![("cpu.cfs_quota_us", quota.to_string()), ("cpu.max", both)],
         ));
     }
     for (value, what, older, newer) in [
         (
             &cpu["cpus"],
-            "which processors it uses",
+            "the CPU set",
             "cpuset.cpus",
             "cpuset.cpus",
         ),
         (
             &cpu["mems"],
-            "which memory it uses",
+            "the memory node set",
             "cpuset.mems",
             "cpuset.mems",
         ),
@@ -115,7 +115,7 @@ fn changes(resources: &Value) -> Vec<Change> {
         ),
         (
             &resources["blockIO"]["weight"],
-            "disks",
+            "block I/O",
             "blkio.weight",
             "io.weight",
         ),
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_named_changes() {
+    fn only_the_given_limits_change() {
         let resources = serde_json::json!({
             "devices": [], "cpu": { "shares": 1024, "quota": 50_000, "period": 100_000 },
             "memory": { "limit": 1 << 30 }

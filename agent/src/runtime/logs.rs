@@ -1,7 +1,8 @@
-//! What containers write: into files that rotate, to readers that follow, and kept beyond the container.
+//! Container logs: rotating files, following, log drivers, and retention after a container is
+//! removed.
 
 pub(crate) mod file;
 pub(crate) mod follow;
-pub(crate) mod kept;
+pub(crate) mod retained;
 pub(crate) mod send;
-pub(crate) mod sent;
+pub(crate) mod metadata;

@@ -1,15 +1,15 @@
-//! The built-in runtime: images from registries, overlayfs, one shim per container.
+//! The built-in runtime: images from registries, overlayfs, and one shim per container.
 //!
-//! Holds no state of its own about containers: all of it is in files and in the
-//! shims, so an agent that starts again knows what the last one knew. Under `root`
-//! each container has `containers/ID/` (configuration, writable layer, log, how it
-//! ended), under `run` it has `ID/` (sockets, process IDs; gone after a reboot).
+//! All container state lives in files and in the shims, so it survives a restart of the agent. Each
+//! container has a directory `containers/ID/` under `root` (configuration, writable layer, log,
+//! exit status) and a directory `ID/` under `run` (sockets and PIDs, lost on reboot).
 
+mod byte_stream;
 mod etc;
 mod images;
 mod in_use;
-mod make;
-mod personal;
+mod create;
+mod standalone;
 mod remove;
 mod shims;
 
@@ -24,13 +24,13 @@ use parking_lot::Mutex;
 use swarm_proto::defaults::STOP_GRACE;
 use swarm_proto::v1::{HealthConfig, Platform, RegistryAuth, Task};
 
-use self::make::private_dir;
-use super::attach::Joining;
+use self::create::private_dir;
+use super::attach::Attachment;
 use super::images::pull::{ImageLimits, Puller, blocking, parse};
 use super::images::store::ImageStore;
 use super::logs::file::LogLimits;
 use super::logs::follow;
-use super::logs::kept::KeptLogs;
+use super::logs::retained::RetainedLogs;
 use super::logs::send::Senders;
 use super::shim::record::{self, names, read_exit};
 use super::spec::cdi;
@@ -44,17 +44,18 @@ use super::{
 use crate::owner::Owner;
 use crate::timing::{IMAGE_UNUSED, MAKE_MAX, REGISTRY_SILENCE_MAX};
 
-/// Exit code of a container whose shim was killed: nobody saw how it ended.
+/// The exit status reported when the shim was killed and the real status is unknown.
 const UNKNOWN_EXIT: Exit = Exit {
     code: 255,
     oom_killed: false,
 };
-/// With less than this share of the disk left, unused images go at once.
-const ROOM: f64 = 0.15;
-/// After unused images could not be looked for, since somebody fetched or read one.
-const COLLECT_AGAIN: Duration = Duration::from_secs(60);
+/// Fraction of free disk space below which unused images are deleted immediately.
+const FREE_DISK_MIN: f64 = 0.15;
+/// Delay before retrying a garbage collection that was skipped because an image was being pulled or
+/// read.
+const GC_RETRY: Duration = Duration::from_secs(60);
 
-/// Who sets up namespaces, cgroups and the root file system.
+/// The low-level OCI runtime that sets up namespaces, cgroups and the root file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OciEngine {
     /// libcontainer, linked in.
@@ -63,38 +64,40 @@ pub enum OciEngine {
     Path(PathBuf),
 }
 
-/// Where the runtime keeps its things, and its limits.
+/// The runtime's directories, registry settings and limits.
 #[derive(Clone, Debug)]
 pub struct RuntimeConfig {
-    /// Images and containers; outlives a reboot. Neither on overlayfs nor on a network.
+    /// Persistent directory for images and containers. Must not be on overlayfs or a network file
+    /// system.
     pub root: PathBuf,
-    /// Sockets and process IDs; gone after a reboot. At most 60 bytes long (sockets have short names).
+    /// Directory for sockets and PID files, lost on reboot. At most 60 bytes long, because socket
+    /// paths are limited.
     pub run: PathBuf,
-    /// "host:port" of registries that are spoken to without TLS.
+    /// The "host:port" of each registry that uses plain HTTP.
     pub insecure_registries: Vec<String>,
-    /// Where images of Docker's registry are looked for first: "http://host:port".
+    /// Docker Hub mirrors, such as "http://host:port", which are tried first.
     pub registry_mirrors: Vec<String>,
-    /// Programs on this node that have credentials, by "host:port" of their registry: their path, or NAME for
+    /// Credential helpers by registry "host:port". Each is a path, or the NAME in
     /// `docker-credential-NAME`.
     pub credential_helpers: BTreeMap<String, String>,
-    /// Directories with descriptions of devices in the Container Device Interface.
+    /// Directories with Container Device Interface (CDI) spec files.
     pub device_descriptions: Vec<PathBuf>,
-    /// Who runs containers.
+    /// The low-level OCI runtime.
     pub oci_runtime: OciEngine,
-    /// The program that answers to `shim` and `exec-shim` by calling [`super::reexec`].
+    /// The binary to run as `shim` and `exec-shim`. It must call [`super::reexec`].
     pub shim_exe: PathBuf,
-    /// Of each container's output.
+    /// Default log limits for each container.
     pub log: LogLimits,
-    /// Of each image.
+    /// Size limits and timeouts for images.
     pub images: ImageLimits,
-    /// How long making one container may take. It reaches for paths that may be on a network file system.
-    pub make_within: Duration,
-    /// Cgroup that containers are put under, from the hierarchy's root: "swarm".
+    /// Timeout for creating one container, which may access paths on a network file system.
+    pub create_timeout: Duration,
+    /// The parent cgroup of all containers, relative to the hierarchy's root, such as "swarm".
     pub cgroup_parent: String,
 }
 
 impl RuntimeConfig {
-    /// The defaults, for two directories of the caller's choice.
+    /// Returns the default configuration for the given directories.
     #[must_use]
     pub fn new(root: PathBuf, run: PathBuf) -> Self {
         Self {
@@ -114,35 +117,36 @@ impl RuntimeConfig {
                 layer_bytes: 16 << 30,
                 unpacked_bytes: 64 << 30,
                 unused_for: IMAGE_UNUSED,
-                patience: REGISTRY_SILENCE_MAX,
+                registry_timeout: REGISTRY_SILENCE_MAX,
             },
-            make_within: MAKE_MAX,
+            create_timeout: MAKE_MAX,
             cgroup_parent: "swarm".to_owned(),
         }
     }
 }
 
-/// Pulls images and runs containers on this host. Cheap to share in an `Arc`.
+/// The runtime that pulls images and runs containers on this host. Share it in an `Arc`.
 pub struct OciRuntime {
     config: RuntimeConfig,
     store: ImageStore,
     puller: Arc<Puller>,
-    /// Writers drop images; readers pull them or make containers of them.
+    /// Held for writing to delete images, and for reading to pull them or create containers from
+    /// them.
     images: Arc<tokio::sync::RwLock<()>>,
-    /// One step at a time per container, by its ID.
+    /// Mutexes that serialise the operations on each container, by container ID.
     steps: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
-    /// Who waits for the next start of a container to join it, by its ID.
-    joining: Mutex<HashMap<String, Vec<Joining>>>,
+    /// Attach sessions waiting for the container's next start, by container ID.
+    attachments: Mutex<HashMap<String, Vec<Attachment>>>,
     host: HostFacts,
-    /// Whether it was said that containers have no AppArmor profile.
-    unprofiled: AtomicBool,
+    /// Whether the warning about a missing AppArmor profile has been logged.
+    warned_no_apparmor: AtomicBool,
     filters: Arc<Compiled>,
-    logs: Arc<KeptLogs>,
+    logs: Arc<RetainedLogs>,
     senders: Senders,
 }
 
 impl OciRuntime {
-    /// Opens the directories (made if missing) and adopts what is in them.
+    /// Opens the directories, creating them if necessary, and adopts the containers in them.
     pub fn new(config: RuntimeConfig) -> Result<Self, RuntimeError> {
         let failed = |path: &Path, err: &dyn std::fmt::Display| RuntimeError::Failed {
             step: "open runtime",
@@ -152,7 +156,7 @@ impl OciRuntime {
             if !path.is_absolute() {
                 return Err(failed(path, &"must be an absolute path"));
             }
-            // Both end up in a list of mount options.
+            // Both paths are used in overlayfs mount options.
             if path.to_string_lossy().contains([',', ':', '\\']) {
                 return Err(failed(
                     path,
@@ -163,11 +167,11 @@ impl OciRuntime {
         if config.run.as_os_str().len() > 60 {
             return Err(failed(&config.run, &"is too long for sockets (60 bytes)"));
         }
-        // The process may have installed its own already, which is then used.
+        // Fails harmlessly if the process has already installed a crypto provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let store = ImageStore::open(&config.root).map_err(|err| failed(&config.root, &err))?;
-        let logs = KeptLogs::open(&config.root).map_err(|err| failed(&config.root, &err))?;
-        // Environment, files and setuid programs of containers are nothing for the host's users.
+        let logs = RetainedLogs::open(&config.root).map_err(|err| failed(&config.root, &err))?;
+        // Hide the environment, files and setuid programs of containers from the host's users.
         for dir in [
             config.root.join("containers"),
             config.run.clone(),
@@ -187,16 +191,17 @@ impl OciRuntime {
             config,
             images: Arc::default(),
             steps: Mutex::default(),
-            joining: Mutex::default(),
+            attachments: Mutex::default(),
             host: HostFacts::read()?,
-            unprofiled: AtomicBool::new(false),
+            warned_no_apparmor: AtomicBool::new(false),
             filters: Arc::default(),
             logs: Arc::new(logs),
             senders: Senders::default(),
         })
     }
 
-    /// Goes on sending logs to where their drivers say. Once, in a runtime of tokio, before anything is started.
+    /// Resumes log forwarding for existing containers. Call once, inside a tokio runtime, before
+    /// starting any container.
     pub fn send_logs(&self) {
         let entries = fs::read_dir(self.config.root.join("containers"));
         for entry in entries.into_iter().flatten().flatten() {
@@ -235,7 +240,7 @@ impl OciRuntime {
         })
     }
 
-    /// The container's directory, if it has been made completely.
+    /// Returns the container's directory if the container was created completely.
     fn existing(&self, owner: &Owner) -> Result<PathBuf, RuntimeError> {
         let dir = self.dir(owner);
         match swarm_proto::id::is_id(owner.as_str()) && in_use::is_complete(&dir) {
@@ -251,7 +256,8 @@ impl OciRuntime {
         let started = self.run_dir(owner).join(names::STARTED).exists();
         let pid = engine_pid(&self.run_dir(owner));
         if self.process(owner, names::SHIM).is_some() {
-            // It writes down the end; until then there is none.
+            // While the shim is alive and has recorded no exit status, the container has not
+            // exited.
             return match pid {
                 Some(pid) if started => ContainerState::Running { pid },
                 _ => ContainerState::Created,
@@ -260,18 +266,18 @@ impl OciRuntime {
         match self.init(owner) {
             Some(init) if started => ContainerState::Running { pid: init.pid },
             _ if never_started(dir) => ContainerState::Created,
-            // Without its shim it can never be started. Or the shim ended just now.
+            // A container without a shim can never start. The shim may also have exited just now.
             _ => ContainerState::Exited(read_exit(dir).unwrap_or(UNKNOWN_EXIT)),
         }
     }
 }
 
-/// Whether this is a person's container that was laid out and nothing more.
+/// Returns whether this is a standalone container that was created but never started.
 fn never_started(dir: &Path) -> bool {
-    personal::is_laid_out(dir) && !dir.join(names::BEGUN).exists()
+    standalone::has_rootfs(dir) && !dir.join(names::EVER_STARTED).exists()
 }
 
-/// The first process of a container, alive or not.
+/// Reads the PID of the container's init process, which may have exited.
 fn engine_pid(run_dir: &Path) -> Option<i32> {
     fs::read_to_string(run_dir.join(names::INIT_PID))
         .ok()?
@@ -303,14 +309,14 @@ impl Runtime for OciRuntime {
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         if !swarm_proto::id::is_id(owner.as_str()) {
-            return Err(RuntimeError::InvalidConfig(format!("bad ID: {owner}")));
+            return Err(RuntimeError::InvalidConfig(format!("invalid container ID: {owner}")));
         }
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;
         if self.existing(owner).is_ok() {
             return Ok(());
         }
-        // What an interrupted attempt left behind.
+        // Clean up after an interrupted attempt.
         self.erase(owner).await?;
         let made = match self.prepare(config, None).await {
             Ok((dir, run_dir)) => match self.fill_all(&dir, &config.filled).await {
@@ -322,7 +328,7 @@ impl Runtime for OciRuntime {
         if made.is_err()
             && let Err(err) = self.erase(owner).await
         {
-            tracing::warn!(%owner, %err, "remains of a container that could not be made");
+            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
         }
         made
     }
@@ -332,14 +338,14 @@ impl Runtime for OciRuntime {
         let _step = lock.lock().await;
         let dir = self.existing(owner)?;
         let started = self.command(owner, "start").await;
-        // Not before: how it ended the last time would end it.
+        // Only after the start: the previous run's exit status would end the forwarding loop.
         self.send_log(owner, &dir);
         match started? {
             Some(pid) => pid.parse().map_err(|_| RuntimeError::Failed {
                 step: "start container",
-                reason: format!("the shim says {pid:?}"),
+                reason: format!("the shim returned the invalid PID {pid:?}"),
             }),
-            // Ended so soon that its shim has gone: it was started all the same.
+            // The container started, but exited so quickly that its shim is already gone.
             None if self.run_dir(owner).join(names::STARTED).exists() => {
                 let bytes = fs::read_to_string(self.run_dir(owner).join(names::INIT_PID));
                 Ok(bytes
@@ -349,7 +355,7 @@ impl Runtime for OciRuntime {
             }
             None => Err(RuntimeError::Failed {
                 step: "start container",
-                reason: format!("its shim has ended ({})", dir.display()),
+                reason: format!("the container's shim has exited ({})", dir.display()),
             }),
         }
     }
@@ -364,16 +370,16 @@ impl Runtime for OciRuntime {
         if let Some(exit) = read_exit(&dir) {
             return Ok(exit);
         }
-        // Before its start, process 1 ignores every signal but KILL.
+        // Before the container starts, its PID 1 ignores every signal except SIGKILL.
         if self.run_dir(owner).join(names::STARTED).exists() {
             let deadline = tokio::time::Instant::now() + grace;
             let signal = record::load(&dir).map_or(libc::SIGTERM, |shim| shim.stop_signal);
             self.thaw(owner).await?;
-            // Sent once: a second one makes some programs give up at once.
-            // What it has used of the CPU says whether it has started, which on a busy machine takes long; the
-            // other half is its own.
-            let listens = self.until_it_listens(owner, signal, grace / 2);
-            let _ = tokio::time::timeout_at(deadline, listens).await;
+            // Send the signal only once, because a second one makes some programs abort. Readiness
+            // is judged by CPU time, which accrues slowly on a busy host, so wait at most half the
+            // grace period for a starting process and leave it the rest to shut down.
+            let ready = self.wait_until_signal_ready(owner, signal, grace / 2);
+            let _ = tokio::time::timeout_at(deadline, ready).await;
             if let Err(err) = self.signal(owner, signal).await {
                 tracing::warn!(%owner, %err, "stop signal not delivered");
             }
@@ -391,7 +397,7 @@ impl Runtime for OciRuntime {
         }
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;
-        self.joining.lock().remove(owner.as_str());
+        self.attachments.lock().remove(owner.as_str());
         self.erase(owner).await
     }
 
@@ -402,7 +408,7 @@ impl Runtime for OciRuntime {
             for entry in fs::read_dir(dir)?.chain(fs::read_dir(run)?) {
                 let name = entry?.file_name();
                 let id = name.to_str().filter(|id| swarm_proto::id::is_id(id));
-                // Or a person's: only what is complete says so.
+                // It may be a standalone container; only a complete record can tell.
                 found.extend(id.map(|id| Owner::Task(id.into())));
             }
             Ok(found)
@@ -416,8 +422,9 @@ impl Runtime for OciRuntime {
                 let stop_grace = shim.as_ref().ok().and_then(|shim| shim.stop_grace);
                 let owner = match shim {
                     Ok(shim) => shim.owner(),
-                    // It must not pass for a task's: the agent removes those that it does not know.
-                    Err(_) if personal::is_laid_out(&dir) => {
+                    // Do not report it as a task's container: the agent removes those of unknown
+                    // tasks.
+                    Err(_) if standalone::has_rootfs(&dir) => {
                         Owner::Container(owner.as_str().into())
                     }
                     Err(_) => owner,
@@ -429,13 +436,14 @@ impl Runtime for OciRuntime {
                 });
                 continue;
             }
-            // Half-made by an agent that was killed, or its disk was wiped; unless another call makes it right now.
+            // Left incomplete by a killed agent or a wiped disk. Remove it, unless another call is
+            // creating it right now.
             let lock = self.step_lock(&owner);
             if let Ok(_step) = lock.try_lock()
                 && self.existing(&owner).is_err()
                 && let Err(err) = self.erase(&owner).await
             {
-                tracing::warn!(%owner, %err, "remains of a half-made container");
+                tracing::warn!(%owner, %err, "cannot remove an incompletely created container");
             }
         }
         Ok(containers)
@@ -446,7 +454,7 @@ impl Runtime for OciRuntime {
         if !matches!(self.state(owner, &dir), ContainerState::Running { .. }) {
             return Err(RuntimeError::Failed {
                 step: "exec",
-                reason: "its container does not run".to_owned(),
+                reason: "the container is not running".to_owned(),
             });
         }
         let (run_dir, group) = (self.run_dir(owner), self.cgroup(owner));
@@ -459,12 +467,12 @@ impl Runtime for OciRuntime {
         {
             return Ok(log);
         }
-        // Kept beyond its container, perhaps since a moment ago.
-        let kept = match owner {
+        // The log may be retained, possibly moved there a moment ago.
+        let retained = match owner {
             Owner::Task(task) => self.logs.find(task),
             _ => None,
         };
-        match kept {
+        match retained {
             Some(dir) => {
                 let follow = false;
                 follow::stream(dir, LogOptions { follow, ..options }).await
@@ -473,21 +481,21 @@ impl Runtime for OciRuntime {
         }
     }
 
-    async fn keep_log(&self, task: &Task) -> Result<(), RuntimeError> {
+    async fn retain_log(&self, task: &Task) -> Result<(), RuntimeError> {
         let Ok(dir) = self.existing(&task.into()) else {
             return Ok(());
         };
         let (logs, task) = (self.logs.clone(), task.clone());
-        blocking(move || logs.keep(&dir, &task)).await
+        blocking(move || logs.retain(&dir, &task)).await
     }
 
-    fn kept_logs(&self) -> Vec<Task> {
+    fn retained_logs(&self) -> Vec<Task> {
         self.logs.tasks()
     }
 
     async fn drop_logs(&self, tasks: &[String]) -> Result<(), RuntimeError> {
         let (logs, tasks) = (self.logs.clone(), tasks.to_vec());
-        blocking(move || logs.drop_of(&tasks)).await
+        blocking(move || logs.remove_tasks(&tasks)).await
     }
 
     async fn collect_garbage(&self, keep: &[String]) -> Result<Option<Duration>, RuntimeError> {
@@ -495,30 +503,31 @@ impl Runtime for OciRuntime {
         for image in keep {
             references.insert(parse(image)?.whole());
         }
-        // Whoever waits here holds up everybody behind him, and a person may take hours to read an archive.
+        // Do not wait: a queued writer blocks all new readers, and a client may take hours to read
+        // a saved archive.
         let Ok(images) = self.images.try_write() else {
-            return Ok(Some(COLLECT_AGAIN));
+            return Ok(Some(GC_RETRY));
         };
         let (store, dir) = (self.store.clone(), self.config.root.join("containers"));
         let (root, unused_for) = (self.config.root.clone(), self.config.images.unused_for);
         let swept = blocking(move || {
             let used_now = in_use::InUse::read(&dir)?;
             let disk = nix::sys::statvfs::statvfs(&root)?;
-            // As df counts: without what the file system keeps for itself.
+            // Like `df`, exclude the file system's reserved blocks.
             let left = disk.blocks_available() as f64;
             let used = disk.blocks().saturating_sub(disk.blocks_free()) as f64;
-            let unused_for = match left < ROOM * (used + left) {
+            let unused_for = match left < FREE_DISK_MIN * (used + left) {
                 true => Duration::ZERO,
                 false => unused_for,
             };
             store.sweep(&references, &used_now.configs, &used_now.layers, unused_for)
         })
         .await?;
-        // A layer may have a hundred thousand files: nobody waits for their removal.
+        // Release the lock before deleting, because a layer may have a hundred thousand files.
         drop(images);
         let doomed = swept.layers.clone();
         blocking(move || doomed.iter().try_for_each(|layer| remove_tree(layer))).await?;
-        tracing::debug!(?swept, "images collected");
+        tracing::debug!(?swept, "image garbage collection finished");
         Ok(swept.next)
     }
 }

@@ -1,4 +1,5 @@
-//! The processes between the agent and its containers, and how they make and enter these.
+//! The shims: helper processes between the agent and its containers, which create containers and
+//! run `exec` processes in them.
 
 pub(crate) mod attached;
 pub(crate) mod bound_dev;
@@ -9,7 +10,8 @@ pub(crate) mod entry;
 pub(crate) mod exec;
 pub(crate) mod files;
 pub(crate) mod record;
-pub(crate) mod reports;
+pub(crate) mod reexec;
+pub(crate) mod error_reports;
 pub(crate) mod rootfs;
 pub(crate) mod stdio;
-pub(crate) mod targets;
+pub(crate) mod mount_points;

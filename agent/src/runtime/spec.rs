@@ -1,4 +1,4 @@
-//! From an image's configuration and a task's wishes to what a container may see and do.
+//! Builds a container's OCI runtime spec from its image configuration and container spec.
 
 pub(crate) mod apparmor;
 pub(crate) mod bundle;

@@ -1,4 +1,5 @@
-//! What a container uses: numbers of its control group, in both versions, and of its links. Blocking; reads only.
+//! Reads a container's resource usage from its cgroup (v1 or v2) and network namespace, and lists
+//! its processes. Blocking; read-only.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,12 +8,12 @@ use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use super::cgroup;
-use super::personal::{ContainerStats, CpuStats, DiskStats, LinkStats, MemoryStats, ProcessTable};
+use super::standalone::{ContainerStats, CpuStats, DiskStats, LinkStats, MemoryStats, ProcessTable};
 
-/// The kernel counts in hundredths of a second where it does not count in nanoseconds.
+/// Nanoseconds per clock tick (`USER_HZ` is 100).
 const TICK: u64 = 10_000_000;
 
-/// Reads all numbers. `pid`: a process in the container.
+/// Reads all statistics. `pid` is any process in the container.
 pub(super) fn read(group: &str, pid: i32) -> io::Result<ContainerStats> {
     let of = |file: &str| cgroup::read(group, file);
     let network = read_of(pid, "dev");
@@ -21,7 +22,7 @@ pub(super) fn read(group: &str, pid: i32) -> io::Result<ContainerStats> {
         cpu: cpu(of, &fs::read_to_string("/proc/stat")?),
         memory: memory(of, &fs::read_to_string("/proc/meminfo")?),
         pids: number(of("pids.current")),
-        // "max" is none.
+        // "max" parses as 0, which means unlimited.
         pids_limit: number(of("pids.max")),
         disks: disks(of),
         connections: established(&read_of(pid, "snmp")),
@@ -29,12 +30,13 @@ pub(super) fn read(group: &str, pid: i32) -> io::Result<ContainerStats> {
     })
 }
 
-/// What the kernel says of a process's network; empty if it is gone.
+/// Reads `/proc/PID/net/FILE`. Returns an empty string if the process has exited.
 fn read_of(pid: i32, file: &str) -> String {
     fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default()
 }
 
-/// Of `/proc/PID/net/snmp`: a line with names, then one with numbers, for each protocol.
+/// Returns the number of established TCP connections from `/proc/PID/net/snmp`, which has a line of
+/// names and a line of values per protocol.
 fn established(text: &str) -> u64 {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("Tcp: "));
     let (Some(names), Some(numbers)) = (lines.next(), lines.next()) else {
@@ -49,7 +51,7 @@ fn number(text: Option<String>) -> u64 {
     text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Lines of "name number".
+/// Parses lines of the form "name number".
 fn table(text: Option<String>) -> BTreeMap<String, u64> {
     let text = text.unwrap_or_default();
     let lines = text.lines().filter_map(|line| {
@@ -67,7 +69,7 @@ fn cpu(of: impl Fn(&str) -> Option<String>, stat: &str) -> CpuStats {
     let get = |name: &str| numbers.get(name).copied().unwrap_or(0);
     let lines = stat.lines().filter(|line| line.starts_with("cpu"));
     let whole = lines.clone().next().unwrap_or_default();
-    // Guests' time is in that of users already.
+    // Skip the guest columns, which are already included in user time.
     let ticks = whole.split_whitespace().skip(1).take(7);
     let machine: u64 = ticks.filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
     let common = CpuStats {
@@ -123,7 +125,7 @@ fn memory(of: impl Fn(&str) -> Option<String>, meminfo: &str) -> MemoryStats {
     MemoryStats {
         usage: number(usage),
         max_usage: number(most),
-        // The kernel's "no limit" is a word, or a number beyond all memory.
+        // The kernel reports "no limit" as "max" or as a huge number.
         limit: match number(limit) {
             0 => machine,
             limit => limit.min(machine),
@@ -183,7 +185,7 @@ fn disks(of: impl Fn(&str) -> Option<String>) -> Vec<DiskStats> {
     disks.into_values().collect()
 }
 
-/// Of `/proc/PID/net/dev`: two lines of titles, then "eth0: …" with eight numbers for each direction.
+/// Parses `/proc/PID/net/dev`: two header lines, then "eth0: …" with eight counters per direction.
 fn links(text: &str) -> BTreeMap<String, LinkStats> {
     let lines = text.lines().skip(2).filter_map(|line| {
         let (name, numbers) = line.split_once(':')?;
@@ -198,24 +200,24 @@ fn links(text: &str) -> BTreeMap<String, LinkStats> {
     lines.filter(|(name, _)| name != "lo").collect()
 }
 
-/// The rows of `ps` that are about processes of this control group.
+/// Runs `ps` and returns the rows for the processes in this cgroup.
 pub(super) fn processes(group: &str, arguments: &[String]) -> Result<ProcessTable, String> {
     let default = ["-ef".to_owned()];
     let arguments = match arguments {
         [] => &default[..],
         given => given,
     };
-    let said = Command::new("ps")
+    let output = Command::new("ps")
         .args(arguments)
         .stdin(Stdio::null())
         .output();
-    let said = said.map_err(|err| format!("error running ps: {err}"))?;
-    if !said.status.success() {
-        let why = String::from_utf8_lossy(&said.stderr).trim().to_owned();
+    let output = output.map_err(|err| format!("error running ps: {err}"))?;
+    if !output.status.success() {
+        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         return Err(format!("error running ps: {why}"));
     }
     let pids = cgroup::processes(group).map_err(|err| err.to_string())?;
-    rows(&String::from_utf8_lossy(&said.stdout), |pid| {
+    rows(&String::from_utf8_lossy(&output.stdout), |pid| {
         pids.contains(&pid)
     })
 }
@@ -232,7 +234,7 @@ fn rows(text: &str, is_ours: impl Fn(i32) -> bool) -> Result<ProcessTable, Strin
         let mut row = words(line);
         let pid = row.get(at).and_then(|pid| pid.parse().ok());
         if pid.is_some_and(&is_ours) && row.len() >= titles.len() {
-            // The last one is a command with its arguments.
+            // The last column is the command line, which may contain spaces.
             let last = row.split_off(titles.len() - 1);
             row.push(last.join(" "));
             processes.push(row);
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn links_but_the_loopback_are_counted() {
+    fn all_interfaces_except_loopback_are_counted() {
         let text = "Inter-|\n face |\n    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  eth0: 10 2 0 1 0 0 0 0 20 3 0 4 0 0 0 0\n";
         let links = links(text);
         let eth0 = LinkStats {

@@ -1,7 +1,7 @@
-//! Paths in a directory tree that somebody else has made: a layer, or a container's root.
+//! Safe operations on an untrusted directory tree, such as a layer or a container's root.
 //!
-//! Symbolic links mean what they mean to a container whose root the tree is, so none leads out of it.
-//! Errors name the path inside the tree. Blocking; touches only the tree.
+//! Symlinks resolve as if the tree were the root directory, so none can escape it. Errors include
+//! the path inside the tree. Blocking; touches only the tree.
 
 use std::collections::{HashSet, VecDeque};
 use std::ffi::{OsStr, OsString};
@@ -18,29 +18,31 @@ use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat2, readlinkat, rena
 use nix::sys::stat::{FchmodatFlags, FileStat, Mode, fchmodat, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-/// Overlayfs' mark of a directory that hides what layers below have in it.
-pub(super) const OPAQUE_MARK: &str = "trusted.overlay.opaque";
+/// The overlayfs attribute that marks an opaque directory, which hides its contents in lower
+/// layers.
+pub(super) const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
-/// Whether this is overlayfs' mark of something that is removed from the layers below.
-pub(super) fn is_removed(stat: &FileStat) -> bool {
+/// Returns whether this is an overlayfs whiteout, which hides a path in lower layers.
+pub(super) fn is_whiteout(stat: &FileStat) -> bool {
     kind(stat) == libc::S_IFCHR && stat.st_rdev == 0
 }
 
-/// Links on the way to one file, as the kernel limits them.
+/// Maximum number of symlinks followed for one path, as in the kernel.
 const MAX_LINKS: usize = 40;
 
 /// The deepest level that is measured, archived or compared. Removal has no limit.
 pub(super) const DEPTH_MAX: usize = 1000;
 
-/// The levels that [`remove`] keeps open.
+/// Maximum number of directory levels that [`remove`] keeps open.
 const OPEN_LEVELS: usize = 32;
 
 /// The largest size that is reported, 1 PiB, so that sums of sizes cannot overflow.
 const SIZE_MAX: u64 = 1 << 50;
 
-/// Opens what is at `path`, through links.
+/// Opens `path`, following symlinks within the root.
 pub(super) fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
-    // A terminal would become ours. The kernel refuses the flag where nothing is opened.
+    // `O_NOCTTY` keeps a terminal from becoming the controlling terminal. `openat2` rejects it
+    // together with `O_PATH`.
     let terminal = match flags.contains(OFlag::O_PATH) {
         true => OFlag::empty(),
         false => OFlag::O_NOCTTY,
@@ -51,25 +53,27 @@ pub(super) fn open(root: impl AsFd, path: &Path, flags: OFlag) -> nix::Result<Ow
     openat2(root, relative(path), how)
 }
 
-/// Opens the directory at `path`, through links.
+/// Opens the directory at `path`, following symlinks within the root.
 pub(super) fn open_dir(root: impl AsFd, path: &Path) -> nix::Result<OwnedFd> {
     open(root, path, OFlag::O_DIRECTORY | OFlag::O_RDONLY)
 }
 
-/// What is at `path`, itself if it is a link; `None` if there is nothing.
-pub(super) fn look(root: impl AsFd, path: &Path) -> io::Result<Option<FileStat>> {
+/// Returns the metadata of `path` without following a final symlink, or `None` if it does not
+/// exist.
+pub(super) fn lstat(root: impl AsFd, path: &Path) -> io::Result<Option<FileStat>> {
     let (parent, name) = split(path);
     let found = open_dir(root, parent)
         .and_then(|parent| fstatat(&parent, name, AtFlags::AT_SYMLINK_NOFOLLOW));
     match found {
         Ok(stat) => Ok(Some(stat)),
         Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => Ok(None),
-        Err(err) => Err(named(path, err.into())),
+        Err(err) => Err(with_path(path, err.into())),
     }
 }
 
-/// The same place as `path` without any link on the way, relative to the root. What does not exist yet is
-/// taken for directories. Goes no further than to a place that `covered` knows: there, the rest is as written.
+/// Resolves all symlinks in `path` and returns it relative to the root. Missing components are
+/// treated as directories. Stops resolving at the first path for which `covered` returns true, and
+/// appends the rest unchanged.
 pub(super) fn resolve(
     root: impl AsFd,
     path: &Path,
@@ -89,23 +93,24 @@ pub(super) fn resolve(
             at.extend(todo);
             break;
         }
-        if look(&root, &at)?.is_none_or(|stat| kind(&stat) != libc::S_IFLNK) {
+        if lstat(&root, &at)?.is_none_or(|stat| kind(&stat) != libc::S_IFLNK) {
             continue;
         }
         links += 1;
         if links > MAX_LINKS {
-            return Err(named(path, nix::Error::ELOOP.into()));
+            return Err(with_path(path, nix::Error::ELOOP.into()));
         }
         let (parent, name) = split(&at);
         let link = open_dir(&root, parent).and_then(|parent| readlinkat(&parent, name));
-        let link = link.map_err(|err| named(&at, err.into()))?;
+        let link = link.map_err(|err| with_path(&at, err.into()))?;
         at.pop();
         prepend(&mut todo, &mut at, Path::new(&link));
     }
     Ok(at)
 }
 
-/// Puts the parts of a path before what is still to be walked; an absolute one begins at the root.
+/// Pushes the components of `path` to the front of `todo`. An absolute path resets `at` to the
+/// root.
 fn prepend(todo: &mut VecDeque<OsString>, at: &mut PathBuf, path: &Path) {
     for part in path.components().rev() {
         match part {
@@ -117,8 +122,8 @@ fn prepend(todo: &mut VecDeque<OsString>, at: &mut PathBuf, path: &Path) {
     }
 }
 
-/// Makes the directory at `path` and those above it. There must be no link on the way (see [`resolve`]).
-/// Tells `made` which are new, the highest first.
+/// Creates the directory `path` and its parents. The path must be free of symlinks (see
+/// [`resolve`]). Calls `made` for each new directory, parents first.
 pub(super) fn make_dirs(
     root: impl AsFd,
     path: &Path,
@@ -126,22 +131,22 @@ pub(super) fn make_dirs(
 ) -> io::Result<()> {
     let mut at = PathBuf::new();
     for part in path.components() {
-        let above = open_dir(&root, &at).map_err(|err| named(&at, err.into()))?;
+        let above = open_dir(&root, &at).map_err(|err| with_path(&at, err.into()))?;
         at.push(part);
         let mode = Mode::from_bits_truncate(0o755);
         match mkdirat(&above, part.as_os_str(), mode) {
             Ok(()) => {
-                // Whatever the umask is.
+                // Set the mode explicitly, to override the umask.
                 let follow = FchmodatFlags::FollowSymlink;
                 fchmodat(&above, part.as_os_str(), mode, follow)?;
                 made(&at)?;
             }
             Err(nix::Error::EEXIST) => {}
-            Err(err) => return Err(named(&at, err.into())),
+            Err(err) => return Err(with_path(&at, err.into())),
         }
     }
-    match look(&root, path)? {
-        Some(stat) if kind(&stat) != libc::S_IFDIR => Err(named(path, nix::Error::ENOTDIR.into())),
+    match lstat(&root, path)? {
+        Some(stat) if kind(&stat) != libc::S_IFDIR => Err(with_path(path, nix::Error::ENOTDIR.into())),
         _ => Ok(()),
     }
 }
@@ -163,17 +168,18 @@ pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
     };
     match result {
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other.map_err(|err| named(path, err)),
+        other => other.map_err(|err| with_path(path, err)),
     }
 }
 
 /// Removes a directory tree of any depth, in linear time and with a bounded number of descriptors.
 ///
-/// A subtree below [`OPEN_LEVELS`] is first renamed to the top. The walk never opens `..`, which a running container can
-/// redirect and which costs the kernel one step per level inside a bind mount.
+/// A subtree below [`OPEN_LEVELS`] is first renamed to the top. The walk never opens `..`, which a
+/// running container can redirect and which costs the kernel one step per level inside a bind
+/// mount.
 ///
 /// # Errors
-/// `EXDEV` at a mount point: the files of another mount are never removed.
+/// Fails with `EXDEV` at a mount point: the files of another mount are never removed.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let top = nix::fcntl::open(path, flags, Mode::empty())?;
@@ -235,7 +241,7 @@ impl Level {
     }
 }
 
-/// The names in a directory, in order.
+/// Returns the sorted names in a directory.
 pub(super) fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let mut entries = Dir::openat(dir, ".", flags, Mode::empty())?;
@@ -251,7 +257,8 @@ pub(super) fn list(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
     Ok(names)
 }
 
-/// Returns the bytes in a directory tree, counting hard links once. Skips other mounts and anything below [`DEPTH_MAX`].
+/// Returns the bytes in a directory tree, counting hard links once. Skips other mounts and anything
+/// below [`DEPTH_MAX`].
 pub(crate) fn size(dir: &Path) -> io::Result<u64> {
     let (mut bytes, mut linked) = (0_u64, HashSet::new());
     let root = Rc::new(OwnedFd::from(File::open(dir)?));
@@ -286,26 +293,26 @@ pub(crate) fn size(dir: &Path) -> io::Result<u64> {
     Ok(bytes.min(SIZE_MAX))
 }
 
-/// The error of a walk that has reached [`DEPTH_MAX`].
+/// Returns the error for a walk that exceeds [`DEPTH_MAX`].
 pub(super) fn too_deep() -> io::Error {
     io::Error::other(format!(
         "too many levels of directories: at most {DEPTH_MAX} are supported; flatten or remove the deeper ones"
     ))
 }
 
-/// The file type in a mode: `S_IFDIR` and the like.
+/// Returns the file type bits of the mode, such as `S_IFDIR`.
 pub(super) fn kind(stat: &FileStat) -> u32 {
     stat.st_mode & libc::S_IFMT
 }
 
-/// Directory and name. The root's are itself and ".".
+/// Splits `path` into parent and file name. For the root, returns an empty parent and ".".
 pub(super) fn split(path: &Path) -> (&Path, &OsStr) {
     let parent = path.parent().unwrap_or(Path::new(""));
     (parent, path.file_name().unwrap_or(OsStr::new(".")))
 }
 
-/// An error with the path inside the tree.
-pub(super) fn named(path: &Path, err: io::Error) -> io::Error {
+/// Prefixes an error with the path inside the tree.
+pub(super) fn with_path(path: &Path, err: io::Error) -> io::Error {
     let path = Path::new("/").join(path);
     io::Error::new(err.kind(), format!("{}: {err}", path.display()))
 }

@@ -1,6 +1,6 @@
-//! Images made on the spot, a registry that serves them, and a host to run them on.
+//! Test fixtures: generated images, a registry that serves them, and a host to run them on.
 
-// Each test program uses its part of this.
+// Each test binary uses only part of this module.
 #![allow(dead_code)]
 
 use std::collections::HashMap;
@@ -26,85 +26,85 @@ pub fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// What a registry does instead of answering.
+/// A fault that the registry injects instead of its normal response.
 #[derive(Clone, Debug)]
-pub enum Trick {
-    /// Nothing.
-    Silence,
-    /// An answer of this status that never ends, as fast as it is taken.
+pub enum Fault {
+    /// Never responds.
+    Hang,
+    /// Sends an endless body with this status, as fast as the client reads.
     Endless(&'static str),
-    /// An answer of that many bytes, but one byte every few milliseconds.
+    /// Sends a body of this many bytes, one byte every few milliseconds.
     Drip(usize),
-    /// Sends the asker there.
+    /// Redirects the client to this URL.
     Redirect(String),
-    /// Wants a token from there.
+    /// Requires a bearer token from this URL.
     Challenge(String),
 }
 
-/// What the registry holds and how it misbehaves.
+/// The registry's contents, injected faults and request log.
 #[derive(Default)]
-pub struct Shelf {
-    /// For requests whose path has this in it.
-    pub tricks: Vec<(String, Trick)>,
-    /// Bytes sent by [`Trick::Endless`].
+pub struct RegistryState {
+    /// Faults, each for the requests whose path contains the string.
+    pub faults: Vec<(String, Fault)>,
+    /// Bytes sent by [`Fault::Endless`].
     pub endless: usize,
-    /// Paths asked for, with the credentials that were shown.
-    pub asked: Vec<(String, Option<String>)>,
-    /// Forms that were sent.
+    /// The path and `Authorization` header of each request.
+    pub requests: Vec<(String, Option<String>)>,
+    /// The form bodies received.
     pub forms: Vec<String>,
-    /// By digest.
+    /// Blobs by digest.
     pub blobs: HashMap<String, Vec<u8>>,
-    /// By "name:tag" and "name@digest".
+    /// Manifests by "name:tag" and by "name@digest".
     pub manifests: HashMap<String, (String, Vec<u8>)>,
-    /// Blob requests answered so far, by digest.
+    /// Number of blob requests served, by digest.
     pub served: HashMap<String, usize>,
-    /// The connection breaks after this many bytes of that blob, once.
+    /// Drops the connection once, after this many bytes of the blob with this digest.
     pub break_after: Option<(String, usize)>,
-    /// "user:password" everybody must give.
+    /// The "user:password" that every request must send.
     pub login: Option<String>,
 }
 
-/// A registry on loopback, gone with the process.
+/// A registry on loopback that runs until the process exits.
 #[derive(Clone)]
 pub struct Registry {
     pub address: String,
-    pub shelf: Arc<Mutex<Shelf>>,
+    pub state: Arc<Mutex<RegistryState>>,
 }
 
 impl Registry {
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let shelf = Arc::new(Mutex::new(Shelf::default()));
-        let served = shelf.clone();
+        let state = Arc::new(Mutex::new(RegistryState::default()));
+        let served = state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let shelf = served.clone();
-                std::thread::spawn(move || serve(&stream, &shelf));
+                let state = served.clone();
+                std::thread::spawn(move || serve(&stream, &state));
             }
         });
-        Self { address, shelf }
+        Self { address, state }
     }
 
     pub fn put_blob(&self, bytes: Vec<u8>) -> String {
         let name = digest(&bytes);
-        self.shelf.lock().unwrap().blobs.insert(name.clone(), bytes);
+        self.state.lock().unwrap().blobs.insert(name.clone(), bytes);
         name
     }
 
     pub fn put_manifest(&self, name: &str, tag: &str, kind: &str, manifest: &Value) -> String {
         let bytes = manifest.to_string().into_bytes();
         let known = digest(&bytes);
-        let mut shelf = self.shelf.lock().unwrap();
+        let mut state = self.state.lock().unwrap();
         for key in [format!("{name}:{tag}"), format!("{name}@{known}")] {
-            shelf
+            state
                 .manifests
                 .insert(key, (kind.to_owned(), bytes.clone()));
         }
         known
     }
 
-    /// Puts an image of these archives on the shelf. Returns its reference and digest.
+    /// Adds an image with these layers to the registry. Returns its reference and digest.
     pub fn put_image(&self, name: &str, config: Value, layers: &[Layer]) -> (String, String) {
         let diff_ids: Vec<String> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
         let config = json!({
@@ -137,7 +137,7 @@ impl Registry {
     }
 
     pub fn times_served(&self, digest: &str) -> usize {
-        self.shelf
+        self.state
             .lock()
             .unwrap()
             .served
@@ -155,7 +155,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-fn serve(stream: &TcpStream, shelf: &Mutex<Shelf>) {
+fn serve(stream: &TcpStream, state: &Mutex<RegistryState>) {
     let mut reader = BufReader::new(stream);
     loop {
         let mut request = String::new();
@@ -181,25 +181,25 @@ fn serve(stream: &TcpStream, shelf: &Mutex<Shelf>) {
             let mut form = vec![0; length];
             std::io::Read::read_exact(&mut reader, &mut form).unwrap();
             let form = String::from_utf8(form).unwrap();
-            shelf.lock().unwrap().forms.push(form);
+            state.lock().unwrap().forms.push(form);
         }
-        let trick = {
-            let mut shelf = shelf.lock().unwrap();
+        let fault = {
+            let mut state = state.lock().unwrap();
             let shown = headers.get("authorization").cloned();
-            shelf.asked.push((path.clone(), shown.clone()));
-            let found = shelf.tricks.iter().find(|(part, _)| path.contains(part));
-            // Who has a token has passed the challenge.
-            let found = found.map(|(_, trick)| trick.clone());
-            found.filter(|trick| !matches!(trick, Trick::Challenge(_)) || shown.is_none())
+            state.requests.push((path.clone(), shown.clone()));
+            let found = state.faults.iter().find(|(part, _)| path.contains(part));
+            // A request with a token has passed the challenge.
+            let found = found.map(|(_, fault)| fault.clone());
+            found.filter(|fault| !matches!(fault, Fault::Challenge(_)) || shown.is_none())
         };
-        if let Some(trick) = trick {
-            if play(&trick, stream, shelf).is_err() {
+        if let Some(fault) = fault {
+            if inject(&fault, stream, state).is_err() {
                 return;
             }
             continue;
         }
-        let mut shelf = shelf.lock().unwrap();
-        let (status, kind, mut body) = answer(&path, &headers, &mut shelf);
+        let mut state = state.lock().unwrap();
+        let (status, kind, mut body) = respond(&path, &headers, &mut state);
         let mut status = status.to_owned();
         let start = headers.get("range").and_then(|range| {
             range
@@ -213,13 +213,13 @@ fn serve(stream: &TcpStream, shelf: &Mutex<Shelf>) {
             status = "206 Partial Content".into();
         }
         let mut cut = None;
-        if let Some((digest, after)) = &shelf.break_after
+        if let Some((digest, after)) = &state.break_after
             && path.ends_with(digest.as_str())
         {
             cut = Some(*after);
-            shelf.break_after = None;
+            state.break_after = None;
         }
-        drop(shelf);
+        drop(state);
         let mut stream = stream;
         let login = if status.starts_with("401") {
             "WWW-Authenticate: Basic realm=\"x\"\r\n"
@@ -244,26 +244,26 @@ fn serve(stream: &TcpStream, shelf: &Mutex<Shelf>) {
     }
 }
 
-fn play(trick: &Trick, mut stream: &TcpStream, shelf: &Mutex<Shelf>) -> std::io::Result<()> {
+fn inject(fault: &Fault, mut stream: &TcpStream, state: &Mutex<RegistryState>) -> std::io::Result<()> {
     let over = || Err(std::io::ErrorKind::ConnectionAborted.into());
     let json = "Content-Type: application/json";
-    match trick {
-        Trick::Silence => {
-            // Until the asker gives up.
+    match fault {
+        Fault::Hang => {
+            // Block until the client disconnects.
             let _ = std::io::Read::read(&mut stream, &mut [0]);
             over()
         }
-        Trick::Endless(status) => {
+        Fault::Endless(status) => {
             write!(
                 stream,
                 "HTTP/1.1 {status}\r\n{json}\r\nConnection: close\r\n\r\n"
             )?;
             loop {
                 stream.write_all(&[b' '; 16 << 10])?;
-                shelf.lock().unwrap().endless += 16 << 10;
+                state.lock().unwrap().endless += 16 << 10;
             }
         }
-        Trick::Drip(length) => {
+        Fault::Drip(length) => {
             write!(
                 stream,
                 "HTTP/1.1 200 OK\r\n{json}\r\nContent-Length: {length}\r\n\r\n"
@@ -274,11 +274,11 @@ fn play(trick: &Trick, mut stream: &TcpStream, shelf: &Mutex<Shelf>) -> std::io:
             }
             over()
         }
-        Trick::Redirect(to) => write!(
+        Fault::Redirect(to) => write!(
             stream,
             "HTTP/1.1 307 Temporary Redirect\r\nLocation: {to}\r\nContent-Length: 0\r\n\r\n"
         ),
-        Trick::Challenge(realm) => write!(
+        Fault::Challenge(realm) => write!(
             stream,
             "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Bearer realm=\"{realm}\",service=\"r\"\r\n\
              Content-Length: 0\r\n\r\n"
@@ -286,10 +286,10 @@ fn play(trick: &Trick, mut stream: &TcpStream, shelf: &Mutex<Shelf>) -> std::io:
     }
 }
 
-fn answer(
+fn respond(
     path: &str,
     headers: &HashMap<String, String>,
-    shelf: &mut Shelf,
+    state: &mut RegistryState,
 ) -> (&'static str, String, Vec<u8>) {
     let plain = |status, text: &str| {
         (
@@ -298,7 +298,7 @@ fn answer(
             text.as_bytes().to_vec(),
         )
     };
-    if let Some(login) = &shelf.login {
+    if let Some(login) = &state.login {
         use base64::Engine;
         let wanted = format!(
             "Basic {}",
@@ -321,7 +321,7 @@ fn answer(
         } else {
             ":"
         };
-        return match shelf.manifests.get(&format!("{name}{join}{reference}")) {
+        return match state.manifests.get(&format!("{name}{join}{reference}")) {
             Some((kind, bytes)) => ("200 OK", kind.clone(), bytes.clone()),
             None => plain(
                 "404 Not Found",
@@ -330,8 +330,8 @@ fn answer(
         };
     }
     if let Some((_, digest)) = path.split_once("/blobs/") {
-        *shelf.served.entry(digest.to_owned()).or_default() += 1;
-        return match shelf.blobs.get(digest) {
+        *state.served.entry(digest.to_owned()).or_default() += 1;
+        return match state.blobs.get(digest) {
             Some(bytes) => ("200 OK", "application/octet-stream".into(), bytes.clone()),
             None => plain(
                 "404 Not Found",
@@ -383,7 +383,7 @@ impl Layer {
     }
 }
 
-/// Writes archives entry by entry, good and bad ones.
+/// A builder of valid and malicious tar archives.
 pub struct Tar(tar::Builder<Vec<u8>>);
 
 impl Tar {
@@ -402,7 +402,7 @@ impl Tar {
         header
     }
 
-    /// With the name exactly as given, `..` and all.
+    /// Appends an entry with its name unvalidated, including any `..`.
     fn raw(mut self, mut header: tar::Header, name: &str, data: &[u8]) -> Self {
         assert!(name.len() < 100);
         header.as_gnu_mut().unwrap().name[..name.len()].copy_from_slice(name.as_bytes());
@@ -468,7 +468,7 @@ const APPLETS: [&str; 31] = [
     "rm", "ln", "head", "tr", "wc", "df", "awk", "readlink",
 ];
 
-/// The host's busybox with its libraries and the files a program expects.
+/// Builds a layer with the host's busybox, its libraries and the usual system files.
 pub fn busybox() -> Vec<u8> {
     let busybox = ["/bin/busybox", "/usr/bin/busybox"]
         .into_iter()
@@ -519,8 +519,8 @@ pub fn busybox() -> Vec<u8> {
     tar.finish()
 }
 
-/// A runtime with directories, control groups and a network namespace of its own.
-/// Everything is gone after the test, whatever its result.
+/// A runtime with its own directories, cgroups and network namespace. Dropping it cleans everything
+/// up, even after a failed test.
 pub struct Host {
     pub dir: tempfile::TempDir,
     pub registry: Registry,
@@ -605,7 +605,7 @@ impl Host {
             .collect()
     }
 
-    /// PIDs that shims and containers left in the run directory, of those alive.
+    /// Returns the PIDs of the live shims and containers recorded in the run directory.
     pub fn processes(&self) -> Vec<i32> {
         let mut pids = Vec::new();
         for task in fs::read_dir(&self.config.run)
@@ -633,7 +633,7 @@ pub fn is_alive(pid: i32) -> bool {
         .is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
 
-/// Until the fact holds; fails after half a minute.
+/// Waits until `fact` holds. Panics after 30 seconds.
 #[track_caller]
 pub fn eventually(what: &str, mut fact: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
@@ -644,7 +644,7 @@ pub fn eventually(what: &str, mut fact: impl FnMut() -> bool) {
     }
 }
 
-/// Makes and starts a container and waits for its end. Returns that, and what it said.
+/// Creates and starts a container and waits for it to exit. Returns its exit status and output.
 pub async fn run(runtime: &OciRuntime, config: &ContainerConfig) -> (Exit, String) {
     runtime.create(config).await.unwrap();
     runtime.start(&config.owner).await.unwrap();
@@ -652,7 +652,7 @@ pub async fn run(runtime: &OciRuntime, config: &ContainerConfig) -> (Exit, Strin
     (exit, output(runtime, config).await)
 }
 
-/// All that the container has said.
+/// Returns the container's whole log.
 pub async fn output(runtime: &OciRuntime, config: &ContainerConfig) -> String {
     let mut lines = runtime
         .logs(&config.owner, LogOptions::default())
@@ -665,7 +665,7 @@ pub async fn output(runtime: &OciRuntime, config: &ContainerConfig) -> String {
     text
 }
 
-/// Runs a process in a running container. Returns its exit code and what it said.
+/// Runs a process in a running container. Returns its exit code and output.
 pub async fn exec_with(
     runtime: &OciRuntime,
     config: &ContainerConfig,
@@ -693,7 +693,7 @@ pub async fn exec_with(
     panic!("no exit code after: {text}");
 }
 
-/// The same for a plain command without input.
+/// Like [`exec_with`], for a plain command without input.
 pub async fn exec(
     runtime: &OciRuntime,
     config: &ContainerConfig,

@@ -1,4 +1,5 @@
-//! What a container has changed in its file system: its own layer against those of its image. Blocking.
+//! Implements `docker diff` by comparing a container's writable layer with its image layers.
+//! Blocking.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -10,12 +11,12 @@ use nix::fcntl::AtFlags;
 use nix::sys::stat::{FileStat, fstatat};
 use xattr::FileExt as _;
 
-use crate::runtime::images::borrowed::{Layer, Stack};
-use crate::runtime::personal::{Change, ChangeKind};
-use crate::runtime::tree::{self, OPAQUE_MARK, is_removed};
+use crate::runtime::images::implicit::{Layer, Stack};
+use crate::runtime::standalone::{Change, ChangeKind};
+use crate::runtime::tree::{self, OPAQUE_XATTR, is_whiteout};
 
-/// What every container gets, and nobody has changed.
-const GIVEN: [&str; 8] = [
+/// Paths that the runtime creates in every container. They are not reported as changes.
+const RUNTIME_PATHS: [&str; 8] = [
     ".dockerenv",
     "dev",
     "etc/hostname",
@@ -26,7 +27,8 @@ const GIVEN: [&str; 8] = [
     "sys",
 ];
 
-/// Lists the changes by path. `upper` is the container's layer, `layers` are the image's, lowest first.
+/// Lists the changes by path. `upper` is the container's layer, `layers` are the image's, lowest
+/// first.
 pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Change>> {
     let mut comparison = Comparison {
         stack: Stack::new(layers),
@@ -34,7 +36,7 @@ pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Chang
         found: Vec::new(),
     };
     let mut todo = vec![(PathBuf::new(), true)];
-    // The directories that the image has too, those further in last.
+    // Directories that also exist in the image, parents before children.
     let mut shared = Vec::new();
     while let Some((dir, below)) = todo.pop() {
         if dir.components().count() > tree::DEPTH_MAX {
@@ -60,7 +62,8 @@ pub(crate) fn changes(layers: &[Layer], upper: &OwnedFd) -> io::Result<Vec<Chang
     Ok(found)
 }
 
-/// Adds the directories above `path`. One that is in the set already has its own parents there.
+/// Adds the ancestors of `path`. Stops at the first one already in the set, whose own ancestors are
+/// then present too.
 fn touch_parents(touched: &mut HashSet<PathBuf>, path: &Path) {
     for parent in path.ancestors().skip(1) {
         if !touched.insert(parent.to_owned()) {
@@ -76,7 +79,7 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// `below`: what the image has in this directory is visible.
+    /// Compares one directory. `below` is whether the image's entries in it are visible.
     fn directory(
         &mut self,
         dir: &Path,
@@ -88,14 +91,14 @@ impl Comparison<'_> {
         let names = tree::list(&files)?;
         for name in &names {
             let path = dir.join(name);
-            if GIVEN.iter().any(|given| path == Path::new(given)) {
+            if RUNTIME_PATHS.iter().any(|given| path == Path::new(given)) {
                 continue;
             }
             let stat = fstatat(&files, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
             let before = self.stack.shown(&path)?;
             let is_dir = tree::kind(&stat) == libc::S_IFDIR;
             match before {
-                _ if is_removed(&stat) => {
+                _ if is_whiteout(&stat) => {
                     if before.is_some() {
                         self.report(ChangeKind::Deleted, &path);
                     }
@@ -108,7 +111,7 @@ impl Comparison<'_> {
                 }
                 Some(before) if is_dir && tree::kind(&before) == libc::S_IFDIR => {
                     let own = File::from(tree::open_dir(self.upper, &path)?);
-                    let hides = own.get_xattr(OPAQUE_MARK)?.is_some() || !below;
+                    let hides = own.get_xattr(OPAQUE_XATTR)?.is_some() || !below;
                     if hides {
                         self.hidden(&path, &own.into())?;
                     }
@@ -126,7 +129,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// What the image has in a directory that was made anew.
+    /// Reports as deleted the image's entries that an opaque (recreated) directory hides.
     fn hidden(&mut self, dir: &Path, own: &OwnedFd) -> io::Result<()> {
         let now: BTreeSet<PathBuf> = tree::list(own)?.into_iter().collect();
         for name in self.stack.names(dir)?.difference(&now) {
@@ -144,11 +147,12 @@ impl Comparison<'_> {
     }
 }
 
-/// Whether a directory itself is changed. One that is only there because of something in it has the image's time.
+/// Returns whether the directory itself has changed. A directory that was copied up only because of
+/// a change inside it keeps the image's mtime.
 fn differs(path: &Path, now: &FileStat, before: &FileStat) -> bool {
     let rights = |stat: &FileStat| (stat.st_mode, stat.st_uid, stat.st_gid);
     let time = |stat: &FileStat| (stat.st_mtime, stat.st_mtime_nsec);
-    // We have made files in there.
+    // The runtime creates files in `/etc`, which changes its mtime.
     let ours = path == Path::new("etc");
     rights(now) != rights(before) || (!ours && time(now) != time(before))
 }
@@ -156,20 +160,20 @@ fn differs(path: &Path, now: &FileStat, before: &FileStat) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::images::borrowed::Borrowed;
+    use crate::runtime::images::implicit::ImplicitEntries;
     use nix::sys::stat::{Mode, SFlag, mknod};
     use std::fs;
 
     fn layer(dir: &Path) -> Layer {
         Layer {
             files: File::open(dir).unwrap().into(),
-            borrowed: Borrowed::default(),
+            implicit: ImplicitEntries::default(),
         }
     }
 
     #[test]
     #[ignore = "needs root"]
-    fn changes_are_told_as_docker_does() {
+    fn changes_match_docker_diff() {
         let temp = tempfile::tempdir().unwrap();
         let at = |path: &str| temp.path().join(path);
         for dir in [
@@ -199,7 +203,7 @@ mod tests {
         removed("up/gone");
         removed("up/kept/x");
         let anew = File::open(at("up/anew")).unwrap();
-        anew.set_xattr(OPAQUE_MARK, b"y").unwrap();
+        anew.set_xattr(OPAQUE_XATTR, b"y").unwrap();
         let layers = [layer(&at("low")), layer(&at("top"))];
         let upper = OwnedFd::from(File::open(at("up")).unwrap());
         let found = changes(&layers, &upper).unwrap();

@@ -1,6 +1,8 @@
-//! Writes a part of a directory tree as a tar archive, with all that [`super::super::images::layer`] reads.
+//! Writes part of a directory tree as a tar archive, with all the metadata that
+//! [`super::super::images::layer`] reads.
 //!
-//! Nothing is opened by a path of this process, and nothing that could act on being opened: a device, a pipe. Blocking.
+//! Files are opened relative to the tree, never by a host path. Devices and FIFOs are not opened,
+//! because opening them can have side effects. Blocking.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,17 +20,17 @@ use xattr::FileExt as _;
 
 use crate::runtime::tree;
 
-/// What follows the last entry.
+/// The tar end-of-archive marker.
 const END: [u8; 1024] = [0; 1024];
 
-/// An archive on its way.
+/// A streaming tar writer.
 pub(crate) struct Packer<W> {
     out: W,
-    /// Names of files that have more than one, by device and number.
+    /// The first archive name of each hard-linked file, by device and inode number.
     links: HashMap<(u64, u64), Vec<u8>>,
-    /// What is removed from layers below is written as images have it.
+    /// Whether overlayfs whiteouts are converted to the `.wh.` entries of image layers.
     layer: bool,
-    /// Only what is on this mount; of others, where they are.
+    /// If set, the ID of the only mount to archive. Other mounts appear as empty mount points.
     mount: Option<u64>,
 }
 
@@ -50,7 +52,7 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// For the files of an image's layer.
+    /// Creates a packer for an image layer.
     pub fn of_layer(out: W) -> Self {
         Self {
             layer: true,
@@ -58,7 +60,7 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// A file of this size, written by `write`.
+    /// Adds a regular file of `size` bytes, whose contents `write` produces.
     pub fn stream(
         &mut self,
         name: &str,
@@ -70,16 +72,17 @@ impl<W: Write> Packer<W> {
         self.pad(size)
     }
 
-    /// Writes what is at `place`, with all that is in it, under `name`. `place` has no links on its way.
+    /// Adds `place` and everything below it under `name`. The parent directories of `place` must
+    /// not be symlinks.
     pub fn add(&mut self, root: &OwnedFd, place: &Path, name: &str) -> io::Result<()> {
         let (parent, own) = tree::split(place);
         let parent = tree::open_dir(root, parent)?;
         let name = name.as_bytes().to_vec();
         self.tree(parent, own.into(), name)
-            .map_err(|err| tree::named(place, err))
+            .map_err(|err| tree::with_path(place, err))
     }
 
-    /// Writes all that is in the root, by paths without a slash before them. What is mounted there is left out.
+    /// Adds everything in `root`, with relative names. Skips the contents of other mounts.
     pub fn add_contents(&mut self, root: &OwnedFd) -> io::Result<()> {
         self.mount = Some(mount_id(root, Path::new("."))?);
         for name in tree::list(root)? {
@@ -95,7 +98,7 @@ impl<W: Write> Packer<W> {
         Ok(self.out)
     }
 
-    /// A file that is not in a tree.
+    /// Adds a regular file from memory.
     pub fn file(&mut self, name: &str, contents: &[u8]) -> io::Result<()> {
         let size = contents.len() as u64;
         self.stream(name, size, |out| out.write_all(contents))
@@ -148,7 +151,7 @@ impl<W: Write> Packer<W> {
         depth: usize,
     ) -> io::Result<Option<Directory>> {
         let stat = match fstatat(parent, own, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            // Gone since it was listed.
+            // Deleted since it was listed.
             Err(nix::Error::ENOENT) => return Ok(None),
             other => other?,
         };
@@ -163,7 +166,7 @@ impl<W: Write> Packer<W> {
             name.push(b'/');
             return self.head(entry, &name, &stat, 0).map(|()| None);
         }
-        if self.layer && tree::is_removed(&stat) {
+        if self.layer && tree::is_whiteout(&stat) {
             let start = name.iter().rposition(|byte| *byte == b'/');
             let start = start.map_or(0, |slash| slash + 1);
             name.splice(start..start, *b".wh.");
@@ -183,7 +186,7 @@ impl<W: Write> Packer<W> {
         let open = |flags: OFlag| -> io::Result<Option<File>> {
             let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             match openat(parent, own, flags, Mode::empty()) {
-                // Gone meanwhile.
+                // Deleted since `fstatat`.
                 Err(nix::Error::ENOENT) => Ok(None),
                 other => Ok(Some(other?.into())),
             }
@@ -199,10 +202,10 @@ impl<W: Write> Packer<W> {
                 entry.entry_type(EntryType::Directory);
                 add_attributes(&mut entry, &dir)?;
                 self.head(entry, &name, &stat, 0)?;
-                if self.layer && dir.get_xattr(tree::OPAQUE_MARK)?.is_some() {
+                if self.layer && dir.get_xattr(tree::OPAQUE_XATTR)?.is_some() {
                     self.plain(&[&name, &b".wh..wh..opq"[..]].concat(), 0)?;
                 }
-                let files = (!is_kernels(&dir)).then(|| OwnedFd::from(dir));
+                let files = (!is_pseudo_fs(&dir)).then(|| OwnedFd::from(dir));
                 return Ok(files.map(|files| Directory { files, name, depth }));
             }
             libc::S_IFREG => {
@@ -214,7 +217,8 @@ impl<W: Write> Packer<W> {
                 let size = u64::try_from(stat.st_size).unwrap_or_default();
                 self.head(entry, &name, &stat, size)?;
                 let copied = io::copy(&mut (&mut file).take(size), &mut self.out)?;
-                // It has become shorter meanwhile: the archive has said its size already.
+                // If the file has shrunk, pad it with zeros: the header with its size is already
+                // written.
                 io::copy(&mut io::repeat(0).take(size - copied), &mut self.out)?;
                 self.pad(size)
             }
@@ -240,7 +244,7 @@ impl<W: Write> Packer<W> {
                     .map_err(io::Error::other)?;
                 self.head(entry, &name, &stat, 0)
             }
-            // Sockets mean nothing elsewhere.
+            // Sockets cannot be archived.
             _ => Ok(()),
         };
         written.map(|()| None)
@@ -270,8 +274,8 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Whether the files in there are questions to the kernel.
-fn is_kernels(dir: &File) -> bool {
+/// Returns whether `dir` is on a kernel pseudo file system (proc, sysfs or cgroup).
+fn is_pseudo_fs(dir: &File) -> bool {
     use nix::sys::statfs::{
         CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, PROC_SUPER_MAGIC, SYSFS_MAGIC, fstatfs,
     };
@@ -284,10 +288,10 @@ fn is_kernels(dir: &File) -> bool {
     fstatfs(dir).is_ok_and(|fs| kinds.contains(&fs.filesystem_type()))
 }
 
-/// The kernel's number of the mount that this is on.
+/// Returns the ID of the mount that contains `name`.
 fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
     let name = std::ffi::CString::new(name.as_os_str().as_bytes())?;
-    // SAFETY: all zeros are a valid value of it.
+    // SAFETY: all zeros are a valid `statx`.
     let mut found: libc::statx = unsafe { std::mem::zeroed() };
     // SAFETY: the name is NUL-terminated, and both live through the call.
     let result = unsafe {
@@ -305,49 +309,50 @@ fn mount_id(parent: &OwnedFd, name: &Path) -> io::Result<u64> {
     }
 }
 
-/// Those that an image may carry.
+/// Adds the extended attributes that an image may carry.
 fn add_attributes(entry: &mut EntryBuilder, file: &File) -> io::Result<()> {
     let names = match file.list_xattr() {
-        // A file system without them.
+        // The file system does not support extended attributes.
         Err(err) if err.raw_os_error() == Some(libc::ENOTSUP) => return Ok(()),
         other => other?,
     };
     for name in names {
         let Some(text) = name.to_str() else { continue };
-        let kept = text == "security.capability"
+        let allowed = text == "security.capability"
             || text.starts_with("user.")
             || text.starts_with("system.posix_acl_");
-        if kept && let Some(value) = file.get_xattr(&name)? {
+        if allowed && let Some(value) = file.get_xattr(&name)? {
             entry.add_pax(&format!("SCHILY.xattr.{text}"), value);
         }
     }
     Ok(())
 }
 
-/// Copies the contents of the directory `from` into the empty directory `to`, which gets its owner, mode and attributes.
+/// Copies the contents of the directory `from` into the empty directory `to`, which gets its owner,
+/// mode and attributes.
 pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
-    use crate::runtime::images::layer::{Rules, unpack_into};
+    use crate::runtime::images::layer::{LiveTreeOptions, unpack_into};
     let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC)?;
     let target = OwnedFd::from(File::open(to)?);
     let unpack = std::thread::Builder::new()
         .name("fill-volume".to_owned())
-        .spawn(move || unpack_into(File::from(read), target.as_fd(), Rules::default(), u64::MAX))?;
+        .spawn(move || unpack_into(File::from(read), target.as_fd(), LiveTreeOptions::default(), u64::MAX))?;
     let mut packer = Packer::new(io::BufWriter::with_capacity(64 << 10, File::from(write)));
     let packed = packer
         .add(root, from, ".")
         .and_then(|()| packer.finish())
         .map(drop);
     let unpacked = unpack.join();
-    // If it has failed, packing has only met a closed pipe.
+    // Report the unpacker's error first: if it failed, the packer saw only a broken pipe.
     unpacked
-        .map_err(|_| io::Error::other("copying files has panicked"))?
+        .map_err(|_| io::Error::other("the thread that copies files panicked"))?
         .map_err(io::Error::other)?;
     packed
 }
 
-/// Whether there is nothing in this directory.
+/// Returns whether the directory is empty.
 pub(crate) fn is_empty(dir: &Path) -> io::Result<bool> {
-    // What every file system of its own has at first.
+    // A freshly formatted file system contains `lost+found`.
     let names = tree::list(File::open(dir)?)?;
     Ok(names.iter().all(|name| name == Path::new("lost+found")))
 }
@@ -383,7 +388,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn what_is_packed_is_unpacked_as_it_was() {
+    fn packing_and_unpacking_preserves_files_and_metadata() {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         let long = "long".repeat(60);

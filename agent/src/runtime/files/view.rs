@@ -1,7 +1,9 @@
-//! The file system of a container as the container sees it, with its volumes, whether it runs or not.
+//! Access to a container's file system as the container sees it, volumes included, whether or not
+//! the container is running.
 //!
-//! That of one that does not run is mounted for as long as somebody looks at it, in a mount namespace that only his thread
-//! has. Paths are resolved inside (see [`tree`]). Blocking.
+//! For a stopped container, the file system is mounted only for the duration of the access, in a
+//! mount namespace private to one thread. Paths are resolved inside the root (see [`tree`]).
+//! Blocking.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,74 +17,75 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::FileStat;
 use serde_json::Value;
 
-use crate::runtime::personal::PathStat;
+use crate::runtime::standalone::PathStat;
 use crate::runtime::shim::record::{ShimConfig, names};
 use crate::runtime::shim::rootfs::mount_root;
-use crate::runtime::shim::targets;
+use crate::runtime::shim::mount_points;
 use crate::runtime::tree;
 
-/// Whose file system it is.
+/// A way to reach a container's file system.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
-    /// Of a container with this first process.
+    /// A running container, by the PID of its init process.
     Running(i32),
-    /// Of one that does not run, with its directory.
-    Ended(Box<ShimConfig>, PathBuf),
-    /// The same without what is mounted in it.
+    /// A stopped container, by its record and directory.
+    Stopped(Box<ShimConfig>, PathBuf),
+    /// A stopped container without its volumes and bind mounts.
     Bare(Box<ShimConfig>, PathBuf),
 }
 
 impl View {
-    /// Calls `look` with the container's root, on a thread of its own.
+    /// Calls `work` with the container's root directory, on a dedicated thread.
     ///
     /// # Errors
-    /// It cannot be mounted.
-    pub async fn look<T: Send + 'static>(
+    /// Fails if the file system cannot be mounted or `work` fails.
+    pub async fn with_root<T: Send + 'static>(
         self,
-        look: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (sender, result) = tokio::sync::oneshot::channel();
         std::thread::Builder::new()
             .name("container-files".to_owned())
             .spawn(move || {
-                let looked = self.open().and_then(|root| look(&root));
-                // He may have gone.
-                let _ = sender.send(looked);
+                let outcome = self.open().and_then(|root| work(&root));
+                // The caller may have been cancelled.
+                let _ = sender.send(outcome);
             })?;
-        let gone = |_| io::Error::other("reading a container's files has panicked");
+        let gone = |_| io::Error::other("the thread that accesses the container's files panicked");
         result.await.map_err(gone)?
     }
 
     fn open(&self) -> io::Result<OwnedFd> {
         let path = match self {
             Self::Running(pid) => PathBuf::from(format!("/proc/{pid}/root")),
-            Self::Ended(config, dir) | Self::Bare(config, dir) => {
+            Self::Stopped(config, dir) | Self::Bare(config, dir) => {
                 unshare(CloneFlags::CLONE_NEWNS)?;
                 let none = None::<&str>;
                 mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
                 mount_root(config, dir).map_err(io::Error::other)?;
-                if let Self::Ended(..) = self {
+                if let Self::Stopped(..) = self {
                     mount_volumes(dir)?;
                 }
                 dir.join(names::ROOTFS)
             }
         };
-        // Its slash: the root itself, not the link to it.
+        // The trailing slash opens the root itself rather than the link to it.
         let path = path.join("");
         File::open(&path)
             .map(Into::into)
-            .map_err(|err| io::Error::new(err.kind(), format!("open its root: {err}")))
+            .map_err(|err| io::Error::new(err.kind(), format!("open the container's root: {err}")))
     }
 }
 
-/// Mounts what a container has of the host where it has it.
+/// Applies the container's bind mounts and volumes to its root file system.
 fn mount_volumes(dir: &Path) -> io::Result<()> {
     let text = fs::read(dir.join("config.json"))?;
     let mut spec: Value = serde_json::from_slice(&text).map_err(io::Error::other)?;
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.retain(|mount| {
             let source = Path::new(mount["source"].as_str().unwrap_or_default());
-            // Of what the runtime itself adds, `/etc/hosts` and the like; secrets are gone with the container.
+            // Of the runtime's own mounts, keep only `/etc/hosts` and the like. Secrets exist only
+            // while the container runs.
             let target = Path::new(mount["destination"].as_str().unwrap_or_default());
             let is_seen = !source.starts_with(dir) || target.parent() == Some(Path::new("/etc"));
             mount["type"] == "bind" && is_seen && source.is_absolute() && source.exists()
@@ -90,9 +93,9 @@ fn mount_volumes(dir: &Path) -> io::Result<()> {
     }
     let root = dir.join(names::ROOTFS);
     for number in 0..spec["mounts"].as_array().map_or(0, Vec::len) {
-        // One by one: a later one may be inside an earlier.
+        // Mount one at a time, because a later target may be inside an earlier mount.
         let mut one = serde_json::json!({ "mounts": [spec["mounts"][number].clone()] });
-        targets::prepare(&root, dir, &mut one).map_err(io::Error::other)?;
+        mount_points::prepare(&root, dir, &mut one).map_err(io::Error::other)?;
         let wanted = &one["mounts"][0];
         let target = Path::new(wanted["destination"].as_str().unwrap_or_default());
         let place = tree::open(&File::open(&root)?, target, OFlag::O_PATH)?;
@@ -111,17 +114,19 @@ fn mount_volumes(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Something in a container, found by the path that a person has given.
+/// A file in a container, resolved from a user-supplied path.
 #[derive(Debug)]
 pub(crate) struct Found {
-    /// From the root, without links on its way. It is a link itself if the path does not end with a slash.
+    /// The path relative to the root, with parent symlinks resolved. The last component may be a
+    /// symlink unless the given path ended with a slash.
     pub place: PathBuf,
-    /// What it is called in an archive.
+    /// The file's name in an archive.
     pub name: String,
     pub stat: FileStat,
 }
 
-/// `None` if there is nothing at this path. "/a/link" is a link, "/a/link/" and "/a/link/." are where it leads.
+/// Resolves `path`, or returns `None` if it does not exist. "/a/link" is the symlink itself;
+/// "/a/link/" and "/a/link/." are its target.
 pub(crate) fn find(root: &OwnedFd, path: &str) -> io::Result<Option<Found>> {
     let whole = Path::new("/").join(path.trim_start_matches('/'));
     let through = path.ends_with('/') || path.ends_with("/.") || path == ".";
@@ -132,7 +137,7 @@ pub(crate) fn find(root: &OwnedFd, path: &str) -> io::Result<Option<Found>> {
         }
         _ => tree::resolve(root, &whole, |_| false)?,
     };
-    let Some(stat) = tree::look(root, &place)? else {
+    let Some(stat) = tree::lstat(root, &place)? else {
         return Ok(None);
     };
     if through && tree::kind(&stat) != libc::S_IFDIR {
@@ -145,13 +150,13 @@ pub(crate) fn find(root: &OwnedFd, path: &str) -> io::Result<Option<Found>> {
     Ok(Some(Found { place, name, stat }))
 }
 
-/// What Docker's clients are told about it.
+/// Returns the file's metadata in the form that Docker clients expect.
 pub(crate) fn describe(root: &OwnedFd, found: &Found) -> io::Result<PathStat> {
     let mut link_target = String::new();
     if tree::kind(&found.stat) == libc::S_IFLNK {
         let (parent, name) = tree::split(&found.place);
         let link = readlinkat(&tree::open_dir(root, parent)?, name)?;
-        // Of a link to a link, the end.
+        // Follow a chain of symlinks to its end.
         let end = tree::resolve(root, &parent.join(&link), |_| false)?;
         link_target = Path::new("/").join(end).to_string_lossy().into_owned();
     }
@@ -172,7 +177,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn a_path_ends_at_a_link_unless_it_goes_on() {
+    fn a_final_symlink_is_followed_only_with_a_trailing_slash() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data/sub")).unwrap();
         symlink("/data", dir.path().join("link")).unwrap();
@@ -196,7 +201,7 @@ mod tests {
         assert_eq!(look("/link/sub"), own("data/sub", "sub", ""));
         assert_eq!(look("/data/out"), own("data/out", "out", "/etc"));
         assert_eq!(look("/"), own("", "/", ""));
-        // The host's, which is not the container's.
+        // The host's `/etc/passwd` must not be visible.
         assert_eq!(look("/data/out/passwd"), None);
         assert_eq!(look("/none"), None);
     }

@@ -1,8 +1,8 @@
-//! Reads tar archives entry by entry, in all the forms that builders of images write.
+//! A streaming tar reader that accepts every format that image builders write.
 //!
-//! Like Go's `archive/tar`, with which Docker reads layers: blank numbers are zero, entries that are
-//! no files have no data whatever their size says, and sparse files of all formats are put together.
-//! Parsing is tar-core's. Memory is bounded by [`MAX_HEADERS`]. Reads only.
+//! It behaves like Go's `archive/tar`, which Docker uses: blank numbers are zero, entries other
+//! than files have no data regardless of their size field, and all sparse formats are supported.
+//! Parsing is done by tar-core. Memory use is bounded by [`MAX_HEADERS`]. Never writes.
 
 use std::ffi::OsStr;
 use std::io::{self, BufReader, Read};
@@ -13,15 +13,16 @@ use nix::sys::time::TimeSpec;
 use tar_core::parse::{Limits, ParseEvent, ParsedEntry, Parser};
 use tar_core::{EntryType, HEADER_SIZE, PaxExtensions, SparseEntry};
 
-/// Bytes of names, links, attributes and maps of sparse files before one entry.
+/// Maximum bytes of metadata (names, link targets, attributes, sparse maps) for one entry.
 const MAX_HEADERS: usize = 4 << 20;
-/// Pieces of one sparse file.
+/// Maximum number of data segments in a sparse file.
 const MAX_PIECES: usize = 100_000;
 
-/// What is in an archive, plain or compressed. By its first bytes: media types lie more often than magic numbers.
+/// Returns a reader that decompresses `archive` if necessary. Detects the format by its magic
+/// number, because media types are often wrong.
 pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let other = |kind: &str| {
-        let text = format!("it is compressed by {kind}: push it as gzip or zstd");
+        let text = format!("{kind} compression is not supported: use gzip or zstd");
         Err(io::Error::other(text))
     };
     let mut magic = [0; 4];
@@ -38,7 +39,7 @@ pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn 
     let archive = BufReader::with_capacity(128 << 10, archive);
     Ok(match magic {
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(archive)),
-        // A frame, or one to be skipped before it.
+        // A zstd frame, or a skippable frame before it.
         [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
             Box::new(zstd::Decoder::with_buffer(archive)?)
         }
@@ -48,13 +49,13 @@ pub(crate) fn decompress<'a>(mut archive: impl Read + 'a) -> io::Result<Box<dyn 
     })
 }
 
-/// One file, directory, link or other thing in an archive.
+/// The metadata of one archive entry.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub kind: Kind,
-    /// As written: with leading `/`, `./` and `..`.
+    /// The raw path, including any leading `/`, `./` and `..`.
     pub path: PathBuf,
-    /// Permissions with set-user-ID and the like.
+    /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
@@ -63,16 +64,16 @@ pub(crate) struct Entry {
     pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// What an entry is.
+/// The type of an archive entry.
 #[derive(Debug)]
 pub(crate) enum Kind {
-    /// Its data comes from [`Archive::read_piece`].
+    /// A regular file. Read its data with [`Archive::read_piece`].
     File {
-        /// Of the whole file, holes included.
+        /// Size in bytes, including holes.
         size: u64,
     },
     Directory,
-    /// A further name of the file at that path in the archive.
+    /// A hard link to the given path in the archive.
     Link(PathBuf),
     Symlink(PathBuf),
     Fifo,
@@ -81,40 +82,40 @@ pub(crate) enum Kind {
         major: u32,
         minor: u32,
     },
-    /// An entry type that no builder of images should write.
+    /// An entry type that image builders should not write.
     Unknown(u8),
 }
 
-/// Some bytes of a file.
+/// A chunk of file data.
 #[derive(Debug)]
 pub(crate) struct Piece {
-    /// Where in the file they belong.
+    /// Offset of the chunk in the file.
     pub offset: u64,
-    /// How many there are in the buffer.
+    /// Number of bytes written to the buffer.
     pub length: usize,
 }
 
-/// What to do with what the parser has found.
+/// The action to take for a parser event.
 enum Step {
-    /// Have that many bytes in the buffer.
+    /// Fill the buffer to this many bytes.
     Read(usize),
-    /// Forget that many.
+    /// Discard this many bytes.
     Drop(usize),
-    /// They are an entry, with that much data, which belongs to these pieces.
+    /// Consume this many header bytes and return the entry, with its data size and data segments.
     Take(usize, Entry, u64, Vec<SparseEntry>),
 }
 
-/// An archive as it is read.
+/// A tar archive that is being read.
 pub(crate) struct Archive<R> {
     reader: R,
     parser: Parser,
-    /// Read from `reader` and not yet used.
+    /// Bytes read from `reader` but not yet consumed.
     buffer: Vec<u8>,
-    /// Data of the present entry that has not been read.
+    /// Unread data bytes of the current entry.
     left: u64,
     /// Bytes between that data and the next header.
     padding: u64,
-    /// Where the present entry's data belongs, the next piece last.
+    /// The remaining data segments of the current entry, in reverse order.
     pieces: Vec<SparseEntry>,
 }
 
@@ -127,7 +128,7 @@ impl<R: Read> Archive<R> {
             max_sparse_entries: MAX_PIECES,
         });
         parser.set_allow_empty_path(true);
-        // Times before 1970 and other numbers that mean nothing here.
+        // Tolerates times before 1970 and other PAX values that do not matter here.
         parser.set_ignore_pax_errors(true);
         Self {
             reader,
@@ -139,11 +140,11 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    /// The next entry; what was not read of the present one is skipped. `None` at the end.
+    /// Returns the next entry, or `None` at the end. Skips any unread data of the current entry.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         self.skip(self.left)?;
         match self.skip(self.padding) {
-            // Some builders do not fill up the last block.
+            // Some builders do not pad the last block.
             Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             other => other?,
         }
@@ -153,7 +154,7 @@ impl<R: Read> Archive<R> {
             let step = match self.parser.parse(&self.buffer) {
                 Err(err) => return Err(io::Error::other(err.to_string())),
                 Ok(ParseEvent::NeedData { min_bytes }) => Step::Read(min_bytes),
-                // Notes for the whole archive, such as a commit.
+                // Archive-wide metadata, such as a git commit ID.
                 Ok(ParseEvent::GlobalExtensions { consumed, .. }) => Step::Drop(consumed),
                 Ok(ParseEvent::End { .. }) => return Ok(None),
                 Ok(ParseEvent::Entry { consumed, entry }) => {
@@ -176,7 +177,8 @@ impl<R: Read> Archive<R> {
                 }
             };
             match step {
-                // At least one more block: the parser may ask for what it has.
+                // Read at least one more block: the parser may request bytes that are already
+                // buffered.
                 Step::Read(wanted) => {
                     if !self.fill(wanted.max(self.buffer.len() + HEADER_SIZE))? {
                         return Ok(None);
@@ -194,7 +196,7 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    /// The next bytes of the present file; `None` at its end.
+    /// Reads the next chunk of the current file. Returns `None` at the end of the file.
     pub fn read_piece(&mut self, into: &mut [u8]) -> io::Result<Option<Piece>> {
         while let Some(next) = self.pieces.last_mut() {
             if next.length == 0 {
@@ -204,7 +206,7 @@ impl<R: Read> Archive<R> {
             let wanted = next.length.min(self.left).min(into.len() as u64) as usize;
             if wanted == 0 {
                 return Err(io::Error::other(
-                    "a sparse file has less data than its map says",
+                    "a sparse file has less data than its sparse map declares",
                 ));
             }
             let length = take(&mut self.buffer, &mut self.reader, &mut into[..wanted])?;
@@ -223,7 +225,7 @@ impl<R: Read> Archive<R> {
         Ok(None)
     }
 
-    /// Reads until that much is there. `false` if the archive ends between two entries.
+    /// Fills the buffer to `wanted` bytes. Returns `false` if the archive ends between two entries.
     fn fill(&mut self, wanted: usize) -> io::Result<bool> {
         if wanted > 2 * MAX_HEADERS {
             return Err(io::Error::other("a header is too large"));
@@ -231,7 +233,7 @@ impl<R: Read> Archive<R> {
         let missing = (wanted - self.buffer.len()) as u64;
         let mut more = (&mut self.reader).take(missing);
         let read = more.read_to_end(&mut self.buffer)? as u64;
-        // Some builders leave out the end mark, or half of it.
+        // Some builders omit all or half of the end-of-archive marker.
         let ended = self.buffer.iter().all(|byte| *byte == 0);
         match read == missing {
             true => Ok(true),
@@ -267,7 +269,8 @@ fn take(buffer: &mut Vec<u8>, reader: &mut impl Read, into: &mut [u8]) -> io::Re
     }
 }
 
-/// Bytes that follow the header. Old archives give hard links the size of their file, and no data.
+/// Returns the number of data bytes after the header. Old archives record a size for hard links but
+/// store no data for them.
 fn data_size(entry: &ParsedEntry<'_>) -> u64 {
     match entry.entry_type {
         EntryType::Link
@@ -315,7 +318,7 @@ fn owned(entry: &ParsedEntry<'_>, size: u64) -> Entry {
     }
 }
 
-/// To the nanosecond, and before 1970 too.
+/// Returns the mtime with nanosecond precision. Supports times before 1970.
 fn mtime(entry: &ParsedEntry<'_>) -> TimeSpec {
     let precise = entry.pax.and_then(|pax| {
         let mut all = PaxExtensions::new(pax).filter_map(Result::ok);
@@ -333,7 +336,7 @@ fn mtime(entry: &ParsedEntry<'_>) -> TimeSpec {
     })
 }
 
-/// "1700000000.25", "-1.5".
+/// Parses a PAX time such as "1700000000.25" or "-1.5".
 fn parse_time(text: &str) -> Option<TimeSpec> {
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
     let seconds: i64 = whole.parse().ok()?;
@@ -371,7 +374,7 @@ mod tests {
             Ok(entries)
         };
         assert_eq!(read(&whole)?, 1);
-        // One that lacks a byte of it is damaged.
+        // An archive that ends inside the file data is corrupt.
         assert!(read(&whole[..whole.len() - 1]).is_err());
         Ok(())
     }

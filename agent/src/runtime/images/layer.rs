@@ -1,9 +1,9 @@
-//! Unpacks one layer of an image into a directory for overlayfs.
+//! Unpacks one image layer into a directory for overlayfs.
 //!
-//! Everything in an archive is hostile: paths are resolved inside the directory, final components are never
-//! followed, `..` that leads out ends the unpacking with an error, sizes and counts are bounded.
-//! What the layer removes (`.wh.NAME`, `.wh..wh..opq`) is removed from the layers below it only, wherever in the
-//! archive it stands. Blocking; touches only the given directory.
+//! The archive is untrusted: paths are resolved inside the directory, symlinks in the last
+//! component are never followed, a `..` that escapes is an error, and sizes and counts are limited.
+//! Whiteouts (`.wh.NAME`, `.wh..wh..opq`) affect only lower layers, regardless of their position in
+//! the archive. Blocking; touches only the given directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CString, OsStr};
@@ -22,29 +22,29 @@ use sha2::{Digest, Sha256};
 use swarm_proto::id::random_id;
 
 use super::archive::{Archive, Entry, Kind, decompress};
-use super::borrowed::Borrowed;
-use crate::runtime::tree::{self, OPAQUE_MARK, is_removed};
+use super::implicit::ImplicitEntries;
+use crate::runtime::tree::{self, OPAQUE_XATTR, is_whiteout};
 
-/// Files and directories in one layer.
+/// Maximum number of entries in one layer.
 const MAX_ENTRIES: usize = 2_000_000;
-/// One extended attribute; the kernel's own limit.
+/// Maximum size of an extended attribute in bytes, as in the kernel.
 const MAX_XATTR: usize = 64 << 10;
-/// Bytes of the paths that are kept in memory until the end of a layer.
+/// Maximum bytes of paths held in memory while a layer is unpacked.
 const MAX_PATHS: usize = 64 << 20;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// aufs kept notes of its own under such names; they mean nothing here.
-const NOTES: &[u8] = b".wh..wh.";
+/// Prefix of aufs metadata entries, which are ignored.
+const AUFS_METADATA: &[u8] = b".wh..wh.";
 const FILE_OVER_DIRECTORY: &str = "cannot overwrite directory with non-directory";
 
-/// Why a layer was not unpacked.
+/// An error from unpacking a layer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LayerError {
     #[error("refused {path:?}: {why}")]
     Refused { path: PathBuf, why: String },
-    #[error("more than {limit} bytes unpacked")]
+    #[error("the unpacked size exceeds the limit of {limit} bytes")]
     TooLarge { limit: u64 },
-    #[error("contents are {found}, the image says {expected}")]
+    #[error("digest mismatch: the contents are {found}, but the image configuration expects {expected}")]
     WrongContents { expected: String, found: String },
     #[error("cannot write {path:?}: {source}")]
     Write { path: PathBuf, source: io::Error },
@@ -54,22 +54,22 @@ pub(crate) enum LayerError {
     Io(#[from] io::Error),
 }
 
-/// Unpacks `archive` (tar, plain or compressed by gzip or zstd) into the empty directory
-/// `target`. Fails unless the uncompressed archive's digest is `diff_id`; the directory
-/// then holds remains that the caller removes.
+/// Unpacks `archive` (plain, gzip or zstd tar) into the empty directory `target`. Fails unless the
+/// digest of the uncompressed archive is `diff_id`. After a failure, the caller must remove the
+/// partial contents of `target`.
 pub(crate) fn unpack(
     archive: File,
     target: &Path,
     diff_id: &str,
     max_bytes: u64,
-) -> Result<Borrowed, LayerError> {
+) -> Result<ImplicitEntries, LayerError> {
     let root: OwnedFd = File::open(target)
         .map_err(|source| LayerError::Write {
             path: target.into(),
             source,
         })?
         .into();
-    let mut reader = Measured {
+    let mut reader = HashingReader {
         inner: decompress(archive)?,
         hash: Sha256::new(),
         left: max_bytes,
@@ -80,8 +80,8 @@ pub(crate) fn unpack(
     if reader.over {
         return Err(too_large);
     }
-    let (borrowed, last) = result?;
-    // The archive may go on after its end mark; its digest covers that too.
+    let (implicit, last) = result?;
+    // The digest also covers any data after the end-of-archive marker.
     let drained = io::copy(&mut reader, &mut io::sink());
     if reader.over {
         return Err(too_large);
@@ -97,48 +97,50 @@ pub(crate) fn unpack(
             found,
         });
     }
-    Ok(borrowed)
+    Ok(implicit)
 }
 
-/// How to unpack into a tree that is in use, where nothing stands for what is removed.
+/// Options for unpacking into a live tree (a container or volume), where whiteouts have no special
+/// meaning.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rules {
-    /// The directory that the archive belongs into, from the root, without links on its way.
+pub(crate) struct LiveTreeOptions {
+    /// The destination directory, relative to the root and free of symlinks.
     pub prefix: PathBuf,
-    /// A directory replaces nothing else, and nothing else a directory.
+    /// Whether to refuse replacing a directory with a non-directory, and vice versa.
     pub keep_kinds: bool,
-    /// Whose everything is; if not, whose the archive says.
+    /// UID and GID for all entries; `None` uses those in the archive.
     pub owner: Option<(u32, u32)>,
-    /// The archive comes from a client. Its `./` entry is skipped, as in Docker, so `prefix` keeps its owner and mode.
-    /// It may end early, so a file replaces an existing one only when it is complete.
+    /// Whether the archive is a client upload. Its `./` entry is skipped, as in Docker, so `prefix`
+    /// keeps its owner and mode. An upload may be truncated, so a file replaces an existing one
+    /// only when it is complete.
     pub upload: bool,
 }
 
-/// Unpacks an archive into a tree that is in use.
+/// Unpacks an archive into a live tree (a container or volume).
 pub(crate) fn unpack_into(
     archive: impl Read,
     root: BorrowedFd<'_>,
-    rules: Rules,
+    rules: LiveTreeOptions,
     max_bytes: u64,
 ) -> Result<(), LayerError> {
     let mut unpacker = Unpacker::new(root, max_bytes);
     unpacker.rules = Some(rules);
     let mut reader = decompress(archive)?;
     unpacker.run(&mut reader)?;
-    // Whoever writes it may still be at its end.
+    // Drain the input: the sender may still be writing trailing padding.
     io::copy(&mut reader, &mut io::sink())?;
     Ok(())
 }
 
-/// Hashes what is read and stops at a limit.
-struct Measured<R> {
+/// A reader that hashes its input and enforces a size limit.
+struct HashingReader<R> {
     inner: R,
     hash: Sha256,
     left: u64,
     over: bool,
 }
 
-impl<R: Read> Read for Measured<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = self.inner.read(buffer)?;
         self.hash.update(&buffer[..n]);
@@ -153,22 +155,23 @@ impl<R: Read> Read for Measured<R> {
     }
 }
 
-/// One layer on its way to the disk.
+/// The state of one unpack operation.
 struct Unpacker<'a> {
     root: BorrowedFd<'a>,
     max_bytes: u64,
-    /// Bytes that files may still take. Sparse files are larger than what is read for them.
+    /// Remaining budget for file sizes, in bytes. Tracked separately because sparse files are
+    /// larger than their archived data.
     left: u64,
-    /// Directories get their times last: making files inside would change them again.
+    /// Directory mtimes, applied last because creating files inside a directory changes its mtime.
     times: BTreeMap<PathBuf, TimeSpec>,
-    /// Directories made because something is in them.
+    /// Directories created as parents of other entries, without an entry of their own.
     implied: BTreeSet<PathBuf>,
-    /// Hard links whose target has not come yet, or is in another layer.
+    /// Hard links whose target comes later in the archive or is in another layer.
     links: Vec<(PathBuf, PathBuf)>,
-    /// Bytes of paths that may still be kept.
+    /// Remaining budget for paths held in memory, in bytes.
     paths: usize,
-    /// None for a layer.
-    rules: Option<Rules>,
+    /// `None` when unpacking an image layer.
+    rules: Option<LiveTreeOptions>,
 }
 
 impl<'a> Unpacker<'a> {
@@ -185,8 +188,8 @@ impl<'a> Unpacker<'a> {
         }
     }
 
-    /// Also returns the path of the last entry.
-    fn run<R: Read>(mut self, reader: R) -> Result<(Borrowed, PathBuf), LayerError> {
+    /// Unpacks all entries. Returns the implicit entries and the path of the last entry.
+    fn run<R: Read>(mut self, reader: R) -> Result<(ImplicitEntries, PathBuf), LayerError> {
         let mut archive = Archive::new(reader);
         let mut last = PathBuf::new();
         for count in 0.. {
@@ -203,8 +206,8 @@ impl<'a> Unpacker<'a> {
             self.entry(&mut archive, &path, entry)?;
             last = path;
         }
-        let borrowed = self.finish()?;
-        Ok((borrowed, last))
+        let implicit = self.finish()?;
+        Ok((implicit, last))
     }
 
     fn entry<R: Read>(
@@ -215,7 +218,7 @@ impl<'a> Unpacker<'a> {
     ) -> Result<(), LayerError> {
         let sys = |source: nix::Error| write_error(path, source.into());
         let owner = |id: u64| {
-            u32::try_from(id).map_err(|_| refused(path, format!("its owner {id} is out of range")))
+            u32::try_from(id).map_err(|_| refused(path, format!("owner ID {id} is out of range")))
         };
         let (uid, gid) = match self.rules.as_ref().and_then(|rules| rules.owner) {
             Some(owner) => owner,
@@ -239,23 +242,23 @@ impl<'a> Unpacker<'a> {
             return self.set_time_later(path, entry.mtime);
         }
         let (above, name) = tree::split(path);
-        if is_layer && above.iter().any(|part| part.as_bytes().starts_with(NOTES)) {
+        if is_layer && above.iter().any(|part| part.as_bytes().starts_with(AUFS_METADATA)) {
             return Ok(());
         }
         let parent = self.parent(path)?;
         let parent = parent.as_fd();
         if is_layer && name.as_bytes() == OPAQUE {
             if above.as_os_str().is_empty() {
-                // Overlayfs does not know it there, so no engine hides anything.
+                // Overlayfs ignores an opaque root directory, so other engines hide nothing either.
                 return Ok(());
             }
-            return hide_below(parent).map_err(|err| write_error(path, err));
+            return mark_opaque(parent).map_err(|err| write_error(path, err));
         }
         if is_layer && let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
             if matches!(hidden, b"" | b"." | b"..") || hidden.starts_with(WHITEOUT) {
                 return Ok(());
             }
-            return self.remove_below(parent, &path.with_file_name(OsStr::from_bytes(hidden)));
+            return self.whiteout(parent, &path.with_file_name(OsStr::from_bytes(hidden)));
         }
 
         if self.rules.as_ref().is_some_and(|rules| rules.keep_kinds)
@@ -271,20 +274,20 @@ impl<'a> Unpacker<'a> {
             }
         }
         let was_removed = match entry.kind {
-            // Waits until its target is there.
+            // Deferred until its target exists.
             Kind::Link(_) => false,
             // Replaced when the data has arrived.
             Kind::File { .. } if is_upload => false,
             // Refused below, so the existing file stays.
             Kind::Unknown(_) => false,
             Kind::Symlink(ref target) if target.as_os_str().is_empty() => false,
-            // That is how overlayfs itself marks what is removed.
+            // A 0:0 character device is overlayfs' native whiteout.
             Kind::Device {
                 block: false,
                 major: 0,
                 minor: 0,
-            } if is_layer => return self.remove_below(parent, path),
-            ref kind => make_way(parent, name, matches!(kind, Kind::Directory)).map_err(sys)?,
+            } if is_layer => return self.whiteout(parent, path),
+            ref kind => remove_existing(parent, name, matches!(kind, Kind::Directory)).map_err(sys)?,
         };
         let mode = Some(entry.mode);
         match entry.kind {
@@ -298,7 +301,7 @@ impl<'a> Unpacker<'a> {
                 let dir = openat(parent, name, flags, Mode::empty()).map_err(sys)?;
                 set_attributes(dir.as_fd(), &entry.attributes)
                     .and_then(|()| match was_removed && is_layer {
-                        true => hide_below(dir.as_fd()),
+                        true => mark_opaque(dir.as_fd()),
                         false => Ok(()),
                     })
                     .map_err(|err| write_error(path, err))?;
@@ -315,7 +318,7 @@ impl<'a> Unpacker<'a> {
                     let file = openat(parent, name, flags, Mode::from_bits_truncate(0o600));
                     let file = File::from(file.map_err(sys)?);
                     self.copy(archive, &file, path, size)?;
-                    // Owner first: changing it clears set-user-ID and capabilities.
+                    // Set the owner first: `chown` clears setuid bits and file capabilities.
                     set_owner_and_mode(parent, name, uid, gid, mode).map_err(sys)?;
                     set_attributes(file.as_fd(), &entry.attributes)
                         .map_err(|err| write_error(path, err))
@@ -328,14 +331,14 @@ impl<'a> Unpacker<'a> {
             Kind::Link(target) => {
                 let target = self.place(&target)?;
                 if target.as_os_str().is_empty() {
-                    return Err(refused(path, "a hard link to nothing"));
+                    return Err(refused(path, "a hard link with an empty target"));
                 }
                 if !self.link(path, &target)? {
-                    self.keep(path, path.as_os_str().len() + target.as_os_str().len())?;
+                    self.charge_path(path, path.as_os_str().len() + target.as_os_str().len())?;
                     self.links.push((path.to_owned(), target));
                     return Ok(());
                 }
-                // All names are of one file, and its last entry counts.
+                // Hard links share one inode, so the metadata of the last entry wins.
                 let meta = fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW).map_err(sys)?;
                 let plain = tree::kind(&meta) != libc::S_IFLNK;
                 let changed = (meta.st_uid, meta.st_gid) != (uid, gid)
@@ -353,9 +356,9 @@ impl<'a> Unpacker<'a> {
             }
             Kind::Symlink(target) => {
                 if target.as_os_str().is_empty() {
-                    return Err(refused(path, "a symbolic link to nothing"));
+                    return Err(refused(path, "a symbolic link with an empty target"));
                 }
-                // Stored as it is: it means something only inside the container's root.
+                // Stored verbatim: the target is resolved only inside the container's root.
                 symlinkat(&target, parent, name).map_err(sys)?;
                 set_owner_and_mode(parent, name, uid, gid, None).map_err(sys)?;
             }
@@ -374,7 +377,8 @@ impl<'a> Unpacker<'a> {
                 };
                 let device = libc::makedev(major, minor);
                 match mknodat(parent, name, kind, Mode::empty(), device) {
-                    // Not allowed to make any; containers get their own /dev in any case.
+                    // Skip the device if `mknod` is not permitted; containers get their own /dev
+                    // anyway.
                     Err(nix::Error::EPERM) => return Ok(()),
                     other => other.map_err(sys)?,
                 }
@@ -384,7 +388,7 @@ impl<'a> Unpacker<'a> {
                 let kind = char::from(kind).escape_default();
                 return Err(refused(
                     path,
-                    format!("an entry of the unknown kind '{kind}'"),
+                    format!("unknown tar entry type '{kind}'"),
                 ));
             }
         }
@@ -392,7 +396,7 @@ impl<'a> Unpacker<'a> {
         utimensat(parent, name, time, time, UtimensatFlags::NoFollowSymlink).map_err(sys)
     }
 
-    /// Where something of the archive belongs.
+    /// Maps a path in the archive to its destination, relative to the root.
     fn place(&self, path: &Path) -> Result<PathBuf, LayerError> {
         let path = relative(path)?;
         Ok(match &self.rules {
@@ -401,7 +405,7 @@ impl<'a> Unpacker<'a> {
         })
     }
 
-    /// The directory that `path` is in. Makes those that are missing.
+    /// Opens the parent directory of `path`, creating any missing directories.
     fn parent(&mut self, path: &Path) -> Result<OwnedFd, LayerError> {
         let (parent, _) = tree::split(path);
         match tree::open_dir(self.root, parent) {
@@ -410,7 +414,7 @@ impl<'a> Unpacker<'a> {
         }
         let mut made = Vec::new();
         let place = tree::resolve(self.root, parent, |_| false).and_then(|place| {
-            self.make_again(&place)?;
+            self.recreate_removed_dir(&place)?;
             tree::make_dirs(self.root, &place, |dir| {
                 made.push(dir.to_owned());
                 Ok(())
@@ -419,28 +423,29 @@ impl<'a> Unpacker<'a> {
         });
         let place = place.map_err(|err| write_error(path, err))?;
         for dir in made {
-            self.keep(&dir, dir.as_os_str().len())?;
+            self.charge_path(&dir, dir.as_os_str().len())?;
             self.implied.insert(dir);
         }
         tree::open_dir(self.root, &place).map_err(|err| write_error(path, err.into()))
     }
 
-    /// Makes the directory on the way to `place` that this layer has removed, if there is one.
-    fn make_again(&self, place: &Path) -> io::Result<()> {
+    /// If this layer has a whiteout for `place` or one of its ancestors, replaces the whiteout with
+    /// an opaque directory.
+    fn recreate_removed_dir(&self, place: &Path) -> io::Result<()> {
         for dir in place.ancestors() {
-            if tree::look(self.root, dir)?.is_some_and(|stat| is_removed(&stat)) {
+            if tree::lstat(self.root, dir)?.is_some_and(|stat| is_whiteout(&stat)) {
                 let (parent, name) = tree::split(dir);
                 let parent = tree::open_dir(self.root, parent)?;
                 unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir)?;
                 mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?;
-                return hide_below(tree::open_dir(self.root, dir)?.as_fd());
+                return mark_opaque(tree::open_dir(self.root, dir)?.as_fd());
             }
         }
         Ok(())
     }
 
-    /// Removes what layers below have at `path`. What this layer has there stays.
-    fn remove_below(&mut self, parent: BorrowedFd<'_>, path: &Path) -> Result<(), LayerError> {
+    /// Applies a whiteout: hides `path` in lower layers, but keeps this layer's own entry.
+    fn whiteout(&mut self, parent: BorrowedFd<'_>, path: &Path) -> Result<(), LayerError> {
         let sys = |source: nix::Error| write_error(path, source.into());
         let name = tree::split(path).1;
         match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
@@ -450,15 +455,15 @@ impl<'a> Unpacker<'a> {
             Ok(stat) if tree::kind(&stat) == libc::S_IFDIR => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let dir = openat(parent, name, flags, Mode::empty()).map_err(sys)?;
-                hide_below(dir.as_fd()).map_err(|err| write_error(path, err))?;
+                mark_opaque(dir.as_fd()).map_err(|err| write_error(path, err))?;
                 self.no_longer_implied(path)
             }
-            // Everything else hides what is below by being there.
+            // A non-directory already hides the lower layers.
             other => other.map(drop).map_err(sys),
         }
     }
 
-    /// A directory whose owner and mode are known.
+    /// Records that the directory has an explicit owner and mode.
     fn no_longer_implied(&mut self, path: &Path) -> Result<(), LayerError> {
         if !self.implied.is_empty() {
             let place = tree::resolve(self.root, path, |_| false);
@@ -468,12 +473,13 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    /// Gives the file at `target` the further name `path`. `false` if this layer has no such file yet.
+    /// Creates a hard link from `path` to `target`. Returns `false` if `target` does not exist in
+    /// this layer yet.
     fn link(&mut self, path: &Path, target: &Path) -> Result<bool, LayerError> {
         let sys = |source: nix::Error| write_error(path, source.into());
-        match tree::look(self.root, target).map_err(|err| write_error(path, err))? {
+        match tree::lstat(self.root, target).map_err(|err| write_error(path, err))? {
             None => return Ok(false),
-            Some(stat) if is_removed(&stat) => return Ok(false),
+            Some(stat) if is_whiteout(&stat) => return Ok(false),
             Some(stat) if tree::kind(&stat) == libc::S_IFDIR => {
                 return Err(refused(
                     path,
@@ -488,12 +494,13 @@ impl<'a> Unpacker<'a> {
         if same_file(from.as_fd(), from_name, parent.as_fd(), name) {
             return Ok(true);
         }
-        make_way(parent.as_fd(), name, false).map_err(sys)?;
+        remove_existing(parent.as_fd(), name, false).map_err(sys)?;
         linkat(&from, from_name, &parent, name, AtFlags::empty()).map_err(sys)?;
         Ok(true)
     }
 
-    /// Writes a file's data. Tells a damaged archive from a full disk.
+    /// Writes a file's data. Distinguishes a corrupt archive from a write error such as a full
+    /// disk.
     fn copy<R: Read>(
         &mut self,
         archive: &mut Archive<R>,
@@ -527,22 +534,23 @@ impl<'a> Unpacker<'a> {
     }
 
     fn set_time_later(&mut self, path: &Path, mtime: TimeSpec) -> Result<(), LayerError> {
-        self.keep(path, path.as_os_str().len())?;
+        self.charge_path(path, path.as_os_str().len())?;
         self.times.insert(path.to_owned(), mtime);
         Ok(())
     }
 
-    /// Counts bytes that stay in memory until the end.
-    fn keep(&mut self, path: &Path, bytes: usize) -> Result<(), LayerError> {
-        // What a collection itself takes for an entry counts too.
+    /// Charges `bytes` against the memory budget for paths.
+    fn charge_path(&mut self, path: &Path, bytes: usize) -> Result<(), LayerError> {
+        // Adds 64 bytes for the collection's per-entry overhead.
         let left = self.paths.checked_sub(bytes + 64);
         self.paths = left.ok_or_else(|| refused(path, "too many directories in one layer"))?;
         Ok(())
     }
 
-    /// Links, directories' times, and what this layer takes from others.
-    fn finish(mut self) -> Result<Borrowed, LayerError> {
-        let mut borrowed = Borrowed::default();
+    /// Creates deferred hard links, sets directory mtimes, and returns the layer's implicit
+    /// entries.
+    fn finish(mut self) -> Result<ImplicitEntries, LayerError> {
+        let mut implicit = ImplicitEntries::default();
         let mut outside = Vec::new();
         for (path, target) in std::mem::take(&mut self.links) {
             if self.is_free(&path)? && !self.link(&path, &target)? {
@@ -554,15 +562,15 @@ impl<'a> Unpacker<'a> {
                 let target = target.display();
                 return Err(refused(
                     &path,
-                    format!("a hard link to {target}, which is not there"),
+                    format!("a hard link to {target}, which does not exist"),
                 ));
             }
             let (parent, name) = (self.parent(&path)?, tree::split(&path).1);
             let sys = |source: nix::Error| write_error(&path, source.into());
-            make_way(parent.as_fd(), name, false).map_err(sys)?;
+            remove_existing(parent.as_fd(), name, false).map_err(sys)?;
             mknodat(&parent, name, SFlag::S_IFREG, Mode::empty(), 0).map_err(sys)?;
             let place = tree::resolve(self.root, &path, |_| false);
-            borrowed
+            implicit
                 .links
                 .insert(place.map_err(|err| write_error(&path, err))?, target);
         }
@@ -573,33 +581,35 @@ impl<'a> Unpacker<'a> {
             }
         }
         if self.rules.is_some() {
-            return Ok(borrowed);
+            return Ok(implicit);
         }
         for dir in std::mem::take(&mut self.implied) {
             let inherits = self.inherits(&dir);
             if inherits.map_err(|err| write_error(&dir, err))? {
-                borrowed.directories.insert(dir);
+                implicit.directories.insert(dir);
             }
         }
-        Ok(borrowed)
+        Ok(implicit)
     }
 
-    /// Whether a hard link that waited may still have its place: no later entry has taken it.
+    /// Returns whether a deferred hard link can still be created, that is, no later entry has taken
+    /// its path.
     fn is_free(&self, path: &Path) -> Result<bool, LayerError> {
-        let found = tree::look(self.root, path).map_err(|err| write_error(path, err))?;
-        Ok(found.is_none_or(|stat| is_removed(&stat)))
+        let found = tree::lstat(self.root, path).map_err(|err| write_error(path, err))?;
+        Ok(found.is_none_or(|stat| is_whiteout(&stat)))
     }
 
-    /// Whether the directory is still there, and layers below may have it too.
+    /// Returns whether the directory still exists and no opaque directory hides its counterparts in
+    /// lower layers.
     fn inherits(&self, dir: &Path) -> io::Result<bool> {
         use xattr::FileExt;
-        let found = tree::look(self.root, dir)?;
+        let found = tree::lstat(self.root, dir)?;
         if found.is_none_or(|stat| tree::kind(&stat) != libc::S_IFDIR) {
             return Ok(false);
         }
         for above in dir.ancestors() {
             let above = File::from(tree::open_dir(self.root, above)?);
-            if above.get_xattr(OPAQUE_MARK)?.is_some() {
+            if above.get_xattr(OPAQUE_XATTR)?.is_some() {
                 return Ok(false);
             }
         }
@@ -621,7 +631,7 @@ fn write_error(path: &Path, source: io::Error) -> LayerError {
     }
 }
 
-/// Without leading `/`, `.` and `..` parts. Refused if it leads out of the layer.
+/// Normalises `path` to a relative path without `.` and `..`. Fails if it escapes the layer.
 fn relative(path: &Path) -> Result<PathBuf, LayerError> {
     let mut result = PathBuf::new();
     for part in path.components() {
@@ -630,16 +640,16 @@ fn relative(path: &Path) -> Result<PathBuf, LayerError> {
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir if result.pop() => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(refused(path, "it leads out of the image by .."));
+                return Err(refused(path, "the path escapes the root directory through .."));
             }
         }
     }
     Ok(result)
 }
 
-/// Hides what layers below have in this directory.
-fn hide_below(dir: BorrowedFd<'_>) -> io::Result<()> {
-    xattr_set(dir, OPAQUE_MARK.as_bytes(), b"y")
+/// Marks the directory as opaque, which hides its contents in lower layers.
+fn mark_opaque(dir: BorrowedFd<'_>) -> io::Result<()> {
+    xattr_set(dir, OPAQUE_XATTR.as_bytes(), b"y")
 }
 
 fn same_file(left: BorrowedFd<'_>, name: &OsStr, right: BorrowedFd<'_>, other: &OsStr) -> bool {
@@ -650,9 +660,9 @@ fn same_file(left: BorrowedFd<'_>, name: &OsStr, right: BorrowedFd<'_>, other: &
     look(left, name).is_some_and(|left| look(right, other) == Some(left))
 }
 
-/// A later entry replaces an earlier one of the same name, except a directory by a directory.
-/// Returns whether the name was removed from the layers below.
-fn make_way(parent: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> nix::Result<bool> {
+/// Removes an existing entry so that a later entry can replace it. Keeps a directory if
+/// `keep_directory` is set. Returns whether the removed entry was a whiteout.
+fn remove_existing(parent: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> nix::Result<bool> {
     let meta = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
         Ok(meta) => meta,
         Err(nix::Error::ENOENT) => return Ok(false),
@@ -660,20 +670,21 @@ fn make_way(parent: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> nix::
     };
     if tree::kind(&meta) != libc::S_IFDIR {
         unlinkat(parent, name, UnlinkatFlags::NoRemoveDir)?;
-        return Ok(is_removed(&meta));
+        return Ok(is_whiteout(&meta));
     }
     if keep_directory {
         return Ok(false);
     }
-    // By no other path: the tree may be a container's, whose paths mean something else here.
+    // Go through the descriptor: the tree may belong to a container, whose paths resolve
+    // differently on the host.
     let path = format!("/proc/self/fd/{}", parent.as_raw_fd());
     tree::remove(&Path::new(&path).join(name))
         .map_err(|err| nix::Error::from_raw(err.raw_os_error().unwrap_or(libc::EIO)))?;
     Ok(false)
 }
 
-/// Calls `create` with a temporary name in `parent`, then renames that file to `path`, which is in `parent`.
-/// If `create` fails, removes the temporary file and leaves `path` unchanged.
+/// Calls `create` with a temporary name in `parent`, then renames that file to `path`, which is in
+/// `parent`. If `create` fails, removes the temporary file and leaves `path` unchanged.
 fn replace_file(
     parent: BorrowedFd<'_>,
     path: &Path,
@@ -684,7 +695,7 @@ fn replace_file(
     let rename = || renameat(parent, temporary, parent, name);
     let replaced = create(temporary).and_then(|()| {
         let renamed = match rename() {
-            Err(nix::Error::EISDIR) => make_way(parent, name, false).and_then(|_| rename()),
+            Err(nix::Error::EISDIR) => remove_existing(parent, name, false).and_then(|_| rename()),
             other => other,
         };
         renamed.map_err(|err| write_error(path, err.into()))
@@ -712,7 +723,7 @@ fn set_owner_and_mode(
         AtFlags::AT_SYMLINK_NOFOLLOW,
     )?;
     if let Some(mode) = mode {
-        // Never through a link, which a running container may have put there meanwhile.
+        // Never follow a symlink, which a running container may have just put there.
         let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file = openat(parent, name, flags, Mode::empty())?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -723,7 +734,8 @@ fn set_owner_and_mode(
     Ok(())
 }
 
-/// Sets those that an image may carry. `trusted.*` would forge overlayfs' own marks.
+/// Sets the extended attributes that an image may carry. Skips `trusted.*`, which could forge
+/// overlayfs metadata.
 fn set_attributes(file: BorrowedFd<'_>, attributes: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
     for (key, value) in attributes {
         let capability = key == b"security.capability";
@@ -732,7 +744,7 @@ fn set_attributes(file: BorrowedFd<'_>, attributes: &[(Vec<u8>, Vec<u8>)]) -> io
             continue;
         }
         match xattr_set(file, key, value) {
-            // A file system without them runs containers all the same.
+            // Containers still work on a file system without extended attributes.
             Err(err) if other && err.raw_os_error() == Some(libc::ENOTSUP) => {}
             result => result.map_err(|err| {
                 let key = String::from_utf8_lossy(key);

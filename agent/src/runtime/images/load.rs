@@ -1,7 +1,8 @@
-//! Takes images out of an archive: what `docker save` writes, and OCI layouts.
+//! Reads images from a `docker save` archive or an OCI layout.
 //!
-//! What says which files are an image may be the last thing in the archive, so all of it is put on the disk first.
-//! Everything in it is hostile: paths are names here and nothing more, sizes and counts are bounded. Blocking.
+//! The manifest may be the last entry, so the whole archive is extracted to disk first. The archive
+//! is untrusted: its paths are used only as lookup keys, and sizes and counts are limited.
+//! Blocking.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,24 +19,24 @@ use super::platform::Platforms;
 use super::store::parse_digest;
 use crate::runtime::spec::bundle::null_is_default;
 
-/// Files in one archive.
+/// Maximum number of files in one archive.
 const MAX_FILES: usize = 20_000;
-/// Bytes of what describes images.
+/// Maximum size of a manifest, index or configuration, in bytes.
 const MAX_JSON: u64 = 16 << 20;
-/// Indexes in indexes.
+/// Maximum nesting depth of indexes.
 const MAX_DEPTH: u32 = 4;
 
-/// The files of an archive, under other names.
+/// The extracted files of an archive: a map from archive path to path on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Files(BTreeMap<PathBuf, PathBuf>);
 
 /// An image in an archive.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct ArchivedImage {
     pub config: PathBuf,
-    /// Lowest first.
+    /// Archive paths of the layers, lowest first.
     pub layers: Vec<PathBuf>,
-    /// As they are written there.
+    /// The image's names as written in the archive.
     pub names: Vec<String>,
 }
 
@@ -49,7 +50,7 @@ struct DockerImage {
     layers: Vec<String>,
 }
 
-/// An index or a manifest of OCI.
+/// An OCI index or manifest.
 #[derive(Deserialize)]
 struct OciManifest {
     #[serde(default)]
@@ -77,7 +78,7 @@ struct OciPlatform {
     variant: String,
 }
 
-/// The path without what makes no difference, and without a way out.
+/// Normalises `path` to a relative path without `.` and `..`.
 fn plain(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in path.components() {
@@ -91,7 +92,7 @@ fn plain(path: &Path) -> PathBuf {
 }
 
 impl Files {
-    /// These, by what they are called in an archive.
+    /// Builds the map from pairs of archive path and path on disk.
     pub fn of(files: impl IntoIterator<Item = (PathBuf, PathBuf)>) -> Self {
         Self(files.into_iter().collect())
     }
@@ -113,12 +114,12 @@ impl Files {
                     let file = File::create_new(&place)?;
                     while let Some(piece) = archive.read_piece(&mut buffer)? {
                         let rest = left.checked_sub(piece.length as u64);
-                        left = rest.ok_or_else(|| io::Error::other("it is too large"))?;
+                        left = rest.ok_or_else(|| io::Error::other("the archive is too large"))?;
                         file.write_all_at(&buffer[..piece.length], piece.offset)?;
                     }
                     files.insert(path, place);
                 }
-                // Layers that several images have.
+                // Layers shared between images are stored as links.
                 Kind::Symlink(target) => {
                     let above = path.parent().unwrap_or(Path::new(""));
                     links.push((plain(&above.join(target)), path));
@@ -135,13 +136,13 @@ impl Files {
         Ok(Self(files))
     }
 
-    /// Where the file at this path of the archive is.
+    /// Returns the on-disk path of the file at `path` in the archive.
     pub fn place(&self, path: &Path) -> Result<&Path, String> {
         let found = self.0.get(path).map(PathBuf::as_path);
         found.ok_or_else(|| format!("{} is not in the archive", path.display()))
     }
 
-    /// A small file's contents.
+    /// Reads a file of at most [`MAX_JSON`] bytes.
     pub fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
         let place = self.place(path)?;
         let failed = |why: String| format!("{}: {why}", path.display());
@@ -149,22 +150,23 @@ impl Files {
             .map_err(|err| failed(err.to_string()))?
             .len();
         if size > MAX_JSON {
-            return Err(failed(format!("{size} bytes where little is expected")));
+            return Err(failed(format!("{size} bytes exceed the limit of {MAX_JSON} bytes")));
         }
         fs::read(place).map_err(|err| failed(err.to_string()))
     }
 
-    /// The same, read as JSON.
+    /// Reads a file and parses it as JSON.
     pub fn json<T: DeserializeOwned>(&self, path: &Path) -> Result<T, String> {
         let bytes = self.read(path)?;
         serde_json::from_slice(&bytes).map_err(|err| format!("{}: {err}", path.display()))
     }
 
-    /// The images that are in it, for this machine where there are several.
-    pub fn images(&self, machine: &Platforms) -> Result<Vec<Found>, String> {
+    /// Lists the images in the archive. For a multi-platform image, picks the best match for
+    /// `machine`.
+    pub fn images(&self, machine: &Platforms) -> Result<Vec<ArchivedImage>, String> {
         if self.0.contains_key(Path::new("manifest.json")) {
             let images: Vec<DockerImage> = self.json(Path::new("manifest.json"))?;
-            let found = images.into_iter().map(|image| Found {
+            let found = images.into_iter().map(|image| ArchivedImage {
                 config: plain(Path::new(&image.config)),
                 layers: image
                     .layers
@@ -176,17 +178,17 @@ impl Files {
             return Ok(found.collect());
         }
         if !self.0.contains_key(Path::new("index.json")) {
-            return Err("it holds neither manifest.json nor index.json".into());
+            return Err("the archive contains neither manifest.json nor index.json".into());
         }
         let index: OciManifest = self.json(Path::new("index.json"))?;
-        let mut found: Vec<Found> = Vec::new();
+        let mut found: Vec<ArchivedImage> = Vec::new();
         for entry in index.manifests {
             let names = [
                 "io.containerd.image.name",
                 "org.opencontainers.image.ref.name",
             ];
             let name = names.iter().find_map(|name| entry.annotations.get(*name));
-            // A tag alone names nothing.
+            // A bare tag without a repository is not a usable name.
             let name = name.filter(|name| name.contains([':', '/'])).cloned();
             let Some(mut image) = self.oci_image(&entry.digest, machine, 0)? else {
                 continue;
@@ -200,7 +202,7 @@ impl Files {
             }
         }
         match found.is_empty() {
-            true => Err("it holds no image for this machine".into()),
+            true => Err("the archive contains no image for this platform".into()),
             false => Ok(found),
         }
     }
@@ -210,18 +212,18 @@ impl Files {
         digest: &str,
         machine: &Platforms,
         depth: u32,
-    ) -> Result<Option<Found>, String> {
+    ) -> Result<Option<ArchivedImage>, String> {
         let manifest: OciManifest = self.json(&blob(digest)?)?;
         if let Some(config) = manifest.config {
             let layers = manifest.layers.iter().map(|layer| blob(&layer.digest));
-            return Ok(Some(Found {
+            return Ok(Some(ArchivedImage {
                 config: blob(&config.digest)?,
                 layers: layers.collect::<Result<_, _>>()?,
                 names: Vec::new(),
             }));
         }
         if depth == MAX_DEPTH {
-            return Err("too many indexes in indexes".into());
+            return Err("image indexes are nested too deeply".into());
         }
         let rank = |entry: &Descriptor| match &entry.platform {
             Some(it) => machine.rank(&it.os, &it.architecture, &it.variant),
@@ -229,7 +231,7 @@ impl Files {
         };
         let entries = manifest.manifests.iter();
         let entries = entries.filter_map(|entry| Some((rank(entry)?, entry)));
-        // An archive may leave out what its index names.
+        // An archive may omit manifests that its index lists.
         let here = entries
             .filter(|(_, entry)| blob(&entry.digest).is_ok_and(|path| self.0.contains_key(&path)));
         match here.min_by_key(|(rank, _)| *rank) {
@@ -244,15 +246,16 @@ fn blob(digest: &str) -> Result<PathBuf, String> {
     Ok(Path::new("blobs/sha256").join(hex))
 }
 
-/// Writes an archive down as it is without compression, and returns its digest. At most so many bytes.
-pub(crate) fn keep_layer(archive: impl Read, to: &Path, max_bytes: u64) -> io::Result<String> {
+/// Decompresses an archive into the file `to` and returns its digest. Fails if it reaches
+/// `max_bytes`.
+pub(crate) fn decompress_layer(archive: impl Read, to: &Path, max_bytes: u64) -> io::Result<String> {
     let mut archive = decompress(archive)?.take(max_bytes);
     let mut file = File::create_new(to)?;
     let mut hash = Sha256::new();
     let mut buffer = vec![0; 128 << 10];
     loop {
         match archive.read(&mut buffer)? {
-            0 if archive.limit() == 0 => return Err(io::Error::other("it is too large")),
+            0 if archive.limit() == 0 => return Err(io::Error::other("the archive is too large")),
             0 => return Ok(format!("sha256:{}", hex::encode(hash.finalize()))),
             length => {
                 hash.update(&buffer[..length]);
@@ -281,11 +284,11 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_of_archives_are_understood() {
+    fn docker_archives_and_oci_layouts_are_read() {
         let docker = br#"[{"Config":"c.json","RepoTags":["a:1"],"Layers":["x/layer.tar"]}]"#;
         let (_dir, all) = files(&[("manifest.json", docker)]);
         let found = all.unwrap().images(Platforms::this()).unwrap();
-        let expected = Found {
+        let expected = ArchivedImage {
             config: "c.json".into(),
             layers: vec!["x/layer.tar".into()],
             names: vec!["a:1".into()],
@@ -309,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_archive_of_images_is_refused() {
+    fn an_invalid_image_archive_is_refused() {
         let refused = |all: &[(&str, &[u8])]| {
             let (_dir, all) = files(all);
             all.unwrap().images(Platforms::this()).unwrap_err()

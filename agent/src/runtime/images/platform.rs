@@ -1,31 +1,32 @@
-//! Which of an image's platforms this machine runs, and which it runs best.
+//! Matches and ranks image platforms against this machine.
 //!
-//! The names are Docker's: architecture and variant, such as "arm64" and "v8". Pure but for
-//! [`Platforms::this`], which asks the processor.
+//! Uses Docker's architecture and variant names, such as "arm64" and "v8". Pure except for
+//! [`Platforms::this`], which queries the CPU.
 
 use std::sync::OnceLock;
 
-/// What this machine runs, the best first: architectures with their variants.
+/// The architectures and variants that a machine can run, best first.
 #[derive(Debug)]
 pub(crate) struct Platforms(Vec<(&'static str, String)>);
 
 impl Platforms {
-    /// The one that this process runs on.
+    /// Returns the platforms of this machine.
     pub fn this() -> &'static Self {
         static THIS: OnceLock<Platforms> = OnceLock::new();
         THIS.get_or_init(|| Self::new(std::env::consts::ARCH, level()))
     }
 
-    /// One alone, as a person asks for it: "linux/arm64", "linux/arm/v7", "arm64".
+    /// Parses a single platform requested by the user, such as "linux/arm64", "linux/arm/v7" or
+    /// "arm64".
     ///
     /// # Errors
-    /// A sentence, if it is none that this node can hold.
+    /// Fails if the platform is unknown or not Linux.
     pub fn only(platform: &str) -> Result<Self, String> {
         let parts: Vec<&str> = platform.split('/').collect();
         let (architecture, variant) = match parts[..] {
             ["linux", architecture] | [architecture] => (architecture, ""),
             ["linux", architecture, variant] => (architecture, variant),
-            _ => return Err(format!("{platform:?} is not a platform of Linux")),
+            _ => return Err(format!("{platform:?} is not a Linux platform")),
         };
         let known = [
             "x86_64",
@@ -45,7 +46,8 @@ impl Platforms {
         Ok(Self(vec![found]))
     }
 
-    /// `architecture` as Rust calls it. `level`: the highest variant it runs, 1 for x86-64-v1.
+    /// `architecture` is Rust's name for it. `level` is the highest supported variant, such as 1
+    /// for x86-64-v1.
     fn new(architecture: &'static str, level: u8) -> Self {
         let down_to = |name, lowest| (lowest..=level).rev().map(move |v| (name, format!("v{v}")));
         let plain = |name| (name, String::new());
@@ -65,19 +67,19 @@ impl Platforms {
         })
     }
 
-    /// The architecture that images for this machine name.
+    /// Returns Docker's name for the machine's native architecture.
     pub fn architecture(&self) -> &'static str {
         self.0[0].0
     }
 
-    /// How well an image runs here, 0 the best; `None` if it does not.
+    /// Ranks an image platform, with 0 as the best. Returns `None` if the machine cannot run it.
     pub fn rank(&self, os: &str, architecture: &str, variant: &str) -> Option<usize> {
         if !(os.is_empty() || os.eq_ignore_ascii_case("linux")) {
             return None;
         }
         let architecture = architecture.to_ascii_lowercase();
         let variant = variant.to_ascii_lowercase();
-        // Other names of the same, and what is meant by no variant.
+        // Normalise aliases and fill in default variants.
         let (architecture, variant) = match (architecture.as_str(), variant.as_str()) {
             ("x86_64" | "x86-64" | "amd64", "") => ("amd64", "v1"),
             ("x86_64" | "x86-64", variant) => ("amd64", variant),
@@ -95,7 +97,7 @@ impl Platforms {
     }
 }
 
-/// The highest x86-64 level whose instructions this processor has.
+/// Returns the highest x86-64 microarchitecture level that this CPU supports.
 #[cfg(target_arch = "x86_64")]
 fn level() -> u8 {
     use std::arch::is_x86_feature_detected as has;
@@ -126,7 +128,7 @@ fn level() -> u8 {
     }
 }
 
-/// The version of a 32-bit ARM processor.
+/// Returns the architecture version of a 32-bit ARM CPU.
 #[cfg(not(target_arch = "x86_64"))]
 fn level() -> u8 {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

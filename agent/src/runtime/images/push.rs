@@ -1,11 +1,11 @@
-//! Sends an image to its registry: what [`super::save`] writes, file by file.
+//! Pushes an image to its registry by uploading the files that [`super::save`] writes.
 
 use std::path::Path;
 
 use serde::Deserialize;
 
 use super::load::Files;
-use super::people::Teller;
+use super::service::ProgressSender;
 use super::pull::short;
 use super::registry::{RegistryError, Repository};
 
@@ -28,43 +28,43 @@ struct Manifest {
     layers: Vec<Descriptor>,
 }
 
-/// Sends the one image that is in `files`. What the registry has already it is not sent again. Returns the digest of the
-/// manifest and its size.
+/// Pushes the single image in `files`, skipping blobs that the registry already has. Returns the
+/// digest and size of the manifest.
 ///
 /// # Errors
-/// The registry refuses or cannot be reached; one sentence.
+/// Fails if the registry is unreachable or rejects the upload.
 pub(crate) async fn push(
     repository: &Repository<'_>,
     files: &Files,
     tag: &str,
-    teller: &Teller,
+    progress: &ProgressSender,
 ) -> Result<(String, u64), String> {
     let index: Index = files.json(Path::new("index.json"))?;
-    let image = index.manifests.first().ok_or("there is no image")?;
+    let image = index.manifests.first().ok_or("the archive contains no image")?;
     let bytes = files.read(&blob(&image.digest))?;
     let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|err| err.to_string())?;
     for layer in &manifest.layers {
-        teller.say(short(&layer.digest), "Preparing").await;
+        progress.status(short(&layer.digest), "Preparing").await;
     }
     let blobs = manifest.layers.iter().chain([&manifest.config]);
     for (number, part) in blobs.enumerate() {
         let id = short(&part.digest);
         let is_layer = number < manifest.layers.len();
-        let status = if repository.has(&part.digest).await.map_err(sentence)? {
+        let status = if repository.has(&part.digest).await.map_err(error_message)? {
             "Layer already exists"
         } else {
-            teller.count(id, "Pushing", 0, part.size);
+            progress.bytes(id, "Pushing", 0, part.size);
             let file = files.place(&blob(&part.digest))?;
             let sent = repository.put_blob(&part.digest, file).await;
-            sent.map_err(sentence)?;
+            sent.map_err(error_message)?;
             "Pushed"
         };
         if is_layer {
-            teller.say(id, status).await;
+            progress.status(id, status).await;
         }
     }
     let sent = repository.put_manifest(tag, &image.media_type, &bytes);
-    sent.await.map_err(sentence)?;
+    sent.await.map_err(error_message)?;
     Ok((image.digest.clone(), image.size))
 }
 
@@ -72,9 +72,9 @@ fn blob(digest: &str) -> std::path::PathBuf {
     Path::new("blobs/sha256").join(digest.trim_start_matches("sha256:"))
 }
 
-fn sentence(error: RegistryError) -> String {
+fn error_message(error: RegistryError) -> String {
     match error {
-        // In Docker's words, which programs look for.
+        // Docker's wording, which programs match on.
         RegistryError::Denied => "denied: requested access to the resource is denied".to_owned(),
         error => error.to_string(),
     }

@@ -1,7 +1,8 @@
-//! Writes images into an archive that `docker load` and readers of OCI layouts understand.
+//! Writes images to an archive that is both a `docker save` archive and an OCI layout.
 //!
-//! A layer is kept here as files, not as the archive that it came in. So it gets a new digest, and with it the image a new
-//! ID. Each layer is packed twice: its digest is its name, which comes first. Blocking.
+//! The store keeps layers unpacked, not as their original archives, so each saved layer gets a new
+//! digest and the image a new ID. Each layer is packed twice, because its digest is its file name
+//! and must be written first. Blocking.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::store::{ImageRecord, ImageStore, digest_of};
 use crate::runtime::files::pack::Packer;
 
-/// Measures an archive instead of keeping it.
+/// A writer that only computes the size and hash of its input.
 #[derive(Default)]
 struct Measure {
     size: u64,
@@ -43,13 +44,13 @@ fn path(digest: &str) -> String {
     format!("blobs/sha256/{}", digest.trim_start_matches("sha256:"))
 }
 
-/// Writes each image with the tags that it is to have.
+/// Writes each image with its list of tags.
 pub(crate) fn save<W: Write>(
     store: &ImageStore,
     images: &[(ImageRecord, Vec<String>)],
     mut archive: Packer<W>,
 ) -> io::Result<()> {
-    // By the digests that layers have here: those that they have in the archive, and their sizes.
+    // Maps each layer's local digest to its digest and size in the archive.
     let mut packed: BTreeMap<&String, (String, u64)> = BTreeMap::new();
     let (mut docker, mut oci) = (Vec::new(), Vec::new());
     for (image, tags) in images {
@@ -106,12 +107,13 @@ pub(crate) fn save<W: Write>(
     archive.finish().map(drop)
 }
 
-/// The image's configuration with the layers as they are in the archive.
+/// Returns the image configuration with its layer digests replaced by those in the archive.
 fn with_layers(config: &[u8], layers: &[(String, u64)]) -> io::Result<Vec<u8>> {
     let mut config: Value = serde_json::from_slice(config)?;
     let digests: Vec<&String> = layers.iter().map(|(digest, _)| digest).collect();
     config["rootfs"] = json!({ "type": "layers", "diff_ids": digests });
-    // Layers that were there twice are there once: of the steps that say they made one, the first did not.
+    // Duplicate layers are stored once, so mark the earliest surplus history steps as empty to keep
+    // the counts equal.
     let steps = config["history"].as_array_mut().into_iter().flatten();
     let mut makers: Vec<&mut Value> = steps.filter(|step| step["empty_layer"] != true).collect();
     let surplus = makers.len().saturating_sub(layers.len());

@@ -1,19 +1,19 @@
-//! Images on disk: blobs, unpacked layers, and which reference means which image.
+//! The on-disk image store: blobs, unpacked layers, and the map from references to images.
 //!
 //! ```text
 //! blobs/sha256/HEX      manifests and configurations, as the registry sent them
-//! layers/ID/            one unpacked layer: `fs` (its files), `diff-id` (its full digest), `borrowed` (what it
-//!                       takes from layers below, if anything); or the supplement of an image's layers
-//! images/HEX.json       one per reference: a [`ImageRecord`]; its time is when it was pulled or last used
-//! downloads/HEX.part    what has arrived of a layer; resumed, or dropped by garbage collection
-//! tmp/                  things being made; emptied at start
+//! layers/ID/            one unpacked layer: `fs` (its files), `diff-id` (its full digest),
+//!                       `borrowed` (its implicit entries, if any); or a supplement layer
+//! images/HEX.json       one per reference: an `ImageRecord`; its mtime is the last pull or use
+//! downloads/HEX.part    a partial layer download; resumed or garbage-collected
+//! tmp/                  temporary files; emptied at start-up
 //! ```
 //!
-//! Whatever has its final name is complete: it is made under `tmp`, synced and
-//! renamed. Layers are known by the digest of their contents, not of the chain
-//! below them: overlayfs does not care what lies below a layer, and for what it should care about there are
-//! supplements (`borrowed.rs`). Only root may enter: layers have set-user-ID programs and device files.
-//! Blocking; never speaks to a network. Errors name the path.
+//! Everything is created under `tmp`, synced and renamed, so anything with its final name is
+//! complete. Layers are identified by the digest of their contents rather than by chain ID, because
+//! overlayfs layers do not depend on the layers below; the exceptions are handled by supplement
+//! layers (`implicit.rs`). Only root may enter the store, because layers contain setuid programs
+//! and device files. Blocking; never uses the network. Errors include the path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -24,34 +24,36 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::borrowed::{self, Borrowed, Layer};
+use super::implicit::{self, ImplicitEntries, Layer};
 use crate::runtime::RuntimeError;
 use crate::runtime::spec::bundle::ImageConfig;
 use crate::runtime::tree::{self, remove_tree};
 
-/// Lower directories of one mount, as overlayfs limits them.
+/// Maximum number of lower directories in an overlayfs mount.
 pub(crate) const MAX_LAYERS: usize = 500;
-/// Letters of a layer's directory name. The full digest is in the layer and compared.
+/// Length of a layer's directory name. The full digest is stored in the layer and checked.
 const LAYER_NAME: usize = 26;
-/// Most bytes that all layers of one image say about what they take from those below.
-const BORROWED_MAX: u64 = 128 << 20;
-/// What a layer takes from those below it.
-const BORROWED: &str = "borrowed";
+/// Maximum total size of the implicit-entry files of one image's layers, in bytes.
+const IMPLICIT_MAX: u64 = 128 << 20;
+/// Name of the file that lists a layer's implicit entries.
+const IMPLICIT_FILE: &str = "borrowed";
 
-/// What a reference means on this node.
+/// The image that a reference resolves to on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
-    /// Complete: registry, repository, tag and digest.
+    /// The fully qualified reference: registry, repository, tag and digest.
     pub reference: String,
-    /// Digests the image is known by: its own manifest's, and the index it was found in.
+    /// The digests of the image's manifest and of the index that listed it.
     pub digests: Vec<String>,
-    /// Of the image's manifest.
+    /// Digest of the image's manifest.
     pub manifest: String,
-    /// Of the image's configuration.
+    /// Digest of the image's configuration.
     pub config: String,
-    /// Digests of the unpacked layers, lowest first, each once. A supplement is the last.
+    /// Digests of the unpacked layers, lowest first, without duplicates. A supplement layer comes
+    /// last.
     pub layers: Vec<String>,
-    /// A person has pulled, loaded or named it: it stays until a person removes it.
+    /// Whether a user has pulled, loaded or tagged the image, which exempts it from garbage
+    /// collection.
     #[serde(default)]
     pub kept: bool,
 }
@@ -62,20 +64,20 @@ pub(crate) struct ImageStore {
     root: PathBuf,
 }
 
-/// What one garbage collection removed.
+/// The result of one garbage collection.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Swept {
     pub images: usize,
-    /// Directories of unpacked layers, for the caller to remove: that takes long.
+    /// Layer directories that the caller must delete, which can be slow.
     pub layers: Vec<PathBuf>,
     pub blobs: usize,
     pub downloads: usize,
-    /// When the next unused image is old enough to go.
+    /// Time until the next unused image expires.
     pub next: Option<Duration>,
 }
 
 impl ImageStore {
-    /// Makes the directories and starts deleting what an earlier process left half-made.
+    /// Creates the directories and starts deleting temporary files left by an earlier process.
     pub fn open(root: &Path) -> io::Result<Self> {
         let store = Self {
             root: root.to_owned(),
@@ -96,8 +98,8 @@ impl ImageStore {
             let dir = root.join(dir);
             fs::create_dir_all(&dir).map_err(|err| at(&dir, err))?;
         }
-        // What is inside belongs to users of containers, not to those of the host. Containers are given their
-        // root by a mount, so their users need no way through here.
+        // The files belong to container users and must be hidden from host users. Containers reach
+        // their root through a mount, so they need no access to this directory.
         set_mode(root, 0o700)?;
         Ok(store)
     }
@@ -106,7 +108,7 @@ impl ImageStore {
         self.root.join("layers")
     }
 
-    /// Name under [`Self::layers_dir`].
+    /// Returns the layer's directory name under [`Self::layers_dir`].
     pub fn layer_name(diff_id: &str) -> &str {
         let hex = diff_id.strip_prefix("sha256:").unwrap_or(diff_id);
         &hex[..hex.len().min(LAYER_NAME)]
@@ -117,7 +119,8 @@ impl ImageStore {
         fs::read_to_string(dir.join("diff-id")).is_ok_and(|full| full == diff_id)
     }
 
-    /// A new empty directory for a layer; [`Self::keep_layer`] gives it its name.
+    /// Creates an empty temporary directory for a layer. [`Self::commit_layer`] gives it its final
+    /// name.
     pub fn new_layer(&self) -> io::Result<PathBuf> {
         let dir = self.temporary();
         let files = dir.join("fs");
@@ -126,11 +129,11 @@ impl ImageStore {
         Ok(dir)
     }
 
-    /// Syncs a finished layer and gives it its name.
-    pub fn keep_layer(&self, dir: &Path, diff_id: &str, borrowed: &Borrowed) -> io::Result<()> {
-        if !borrowed.is_empty() {
-            let path = dir.join(BORROWED);
-            fs::write(&path, borrowed.to_bytes()?).map_err(|err| at(&path, err))?;
+    /// Syncs a finished layer and renames it to its final name.
+    pub fn commit_layer(&self, dir: &Path, diff_id: &str, implicit: &ImplicitEntries) -> io::Result<()> {
+        if !implicit.is_empty() {
+            let path = dir.join(IMPLICIT_FILE);
+            fs::write(&path, implicit.to_bytes()?).map_err(|err| at(&path, err))?;
         }
         let target = self.layers_dir().join(Self::layer_name(diff_id));
         let keep = || {
@@ -139,7 +142,8 @@ impl ImageStore {
             // A layer is thousands of small files: one sync for all of them.
             nix::unistd::syncfs(&handle)?;
             if target.exists() {
-                // Of an interrupted removal, or (as likely as a broken SHA-256) of another layer.
+                // Left by an interrupted removal or, very improbably, by another layer with the
+                // same digest prefix.
                 remove_tree(&target)?;
             }
             fs::rename(dir, &target)?;
@@ -148,20 +152,20 @@ impl ImageStore {
         keep().map_err(|err| at(&target, err))
     }
 
-    /// Layers to look into.
+    /// Opens the root directories of `layers`.
     pub fn open_layers(&self, layers: &[String]) -> io::Result<Vec<Layer>> {
         let open = |id: &String| {
             let files = self.layers_dir().join(Self::layer_name(id)).join("fs");
             let opened = File::open(&files).map_err(|err| at(&files, err))?;
             Ok(Layer {
                 files: opened.into(),
-                borrowed: Borrowed::default(),
+                implicit: ImplicitEntries::default(),
             })
         };
         layers.iter().map(open).collect()
     }
 
-    /// Bytes of a layer, unpacked. Counted once.
+    /// Returns the unpacked size of a layer in bytes. The result is cached on disk.
     pub fn layer_size(&self, id: &str) -> io::Result<u64> {
         let dir = self.layers_dir().join(Self::layer_name(id));
         let path = dir.join("size");
@@ -174,8 +178,8 @@ impl ImageStore {
         Ok(size)
     }
 
-    /// The layers to mount for an image that has these (lowest first): with a supplement, which is made if it is not
-    /// there.
+    /// Returns the layers to mount for `layers` (lowest first). Appends a supplement layer if one
+    /// is needed, creating it on first use.
     pub fn stack(&self, mut layers: Vec<String>) -> io::Result<Vec<String>> {
         layers.extend(self.supplement(&layers)?);
         Ok(layers)
@@ -187,23 +191,23 @@ impl ImageStore {
         let mut bytes = 0;
         for id in layers {
             let dir = self.layers_dir().join(Self::layer_name(id));
-            bytes += fs::metadata(dir.join(BORROWED)).map_or(0, |meta| meta.len());
-            if bytes > BORROWED_MAX {
-                let text = "its layers name too many files of those below them";
+            bytes += fs::metadata(dir.join(IMPLICIT_FILE)).map_or(0, |meta| meta.len());
+            if bytes > IMPLICIT_MAX {
+                let text = "the image has too many implicit directories and cross-layer hard links";
                 return Err(io::Error::other(text));
             }
-            let borrowed = match fs::read(dir.join(BORROWED)) {
-                Ok(bytes) => Borrowed::from_bytes(&bytes),
-                Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Borrowed::default()),
+            let implicit = match fs::read(dir.join(IMPLICIT_FILE)) {
+                Ok(bytes) => ImplicitEntries::from_bytes(&bytes),
+                Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(ImplicitEntries::default()),
                 Err(err) => Err(err),
             };
-            let borrowed = borrowed.map_err(|err| at(&dir.join(BORROWED), err))?;
-            needed |= !borrowed.is_empty();
+            let implicit = implicit.map_err(|err| at(&dir.join(IMPLICIT_FILE), err))?;
+            needed |= !implicit.is_empty();
             let files = dir.join("fs");
             let files = File::open(&files).map_err(|err| at(&files, err))?;
             stack.push(Layer {
                 files: files.into(),
-                borrowed,
+                implicit,
             });
         }
         if !needed {
@@ -214,14 +218,14 @@ impl ImageStore {
             return Ok(Some(id));
         }
         let dir = self.new_layer()?;
-        let made = borrowed::supplement(&stack, &dir.join("fs")).and_then(|needed| {
+        let made = implicit::supplement(&stack, &dir.join("fs")).and_then(|needed| {
             if needed && layers.len() == MAX_LAYERS {
                 let text =
-                    format!("its {MAX_LAYERS} layers leave out directories, and no more fit");
+                    format!("the image needs an extra layer for its implicit directories, but already has the maximum of {MAX_LAYERS}");
                 return Err(io::Error::other(text));
             }
             if needed {
-                self.keep_layer(&dir, &id, &Borrowed::default())?;
+                self.commit_layer(&dir, &id, &ImplicitEntries::default())?;
             }
             Ok(needed.then_some(id))
         });
@@ -229,15 +233,15 @@ impl ImageStore {
         made
     }
 
-    /// A name in `tmp` that nobody else has.
+    /// Returns a unique path in `tmp`.
     pub fn temporary(&self) -> PathBuf {
         self.root
             .join("tmp")
             .join(format!("{:032x}", rand::random::<u128>()))
     }
 
-    /// Where a layer is downloaded to. The two digests tell apart two images that
-    /// claim different contents for the same bytes.
+    /// Returns the download path for a layer. It includes both digests, to separate images that
+    /// claim different contents for the same blob.
     pub fn download(&self, digest: &str, diff_id: &str) -> PathBuf {
         let hex = |digest: &str| digest.strip_prefix("sha256:").unwrap_or(digest).to_owned();
         let contents = hex(diff_id);
@@ -273,7 +277,8 @@ impl ImageStore {
         put().map_err(|err| at(path, err))
     }
 
-    /// Gives the image this name. What had it before goes by its ID from now on, if a person wants it.
+    /// Stores `record` under its reference. If that displaces the last reference to an image that a
+    /// user pulled, loaded or tagged, the old image is kept under its ID.
     pub fn put_record(&self, record: &ImageRecord) -> io::Result<()> {
         let mut record = record.clone();
         if let Some(before) = read_record(&self.record_path(&record.reference))
@@ -304,32 +309,32 @@ impl ImageStore {
             .join(format!("{}.json", hex::encode(Sha256::digest(reference))))
     }
 
-    /// The image that a complete reference means here, if all of it is here.
+    /// Returns the image for a fully qualified reference, if it is complete.
     pub fn find(&self, reference: &str) -> Option<ImageRecord> {
         let record = read_record(&self.record_path(reference))?;
         self.is_complete(&record).then_some(record)
     }
 
-    /// An image known by this digest under whatever name, if all of it is here.
+    /// Returns a complete image with this digest, under any reference.
     pub fn find_digest(&self, digest: &str) -> Option<ImageRecord> {
         self.records().ok()?.into_values().find(|record| {
             record.digests.iter().any(|known| known == digest) && self.is_complete(record)
         })
     }
 
-    /// Whether all of it is here.
+    /// Returns whether the image's configuration and all its layers are present.
     pub fn is_complete(&self, record: &ImageRecord) -> bool {
         record.layers.iter().all(|layer| self.has_layer(layer))
             && self.blob(&record.config).is_some()
     }
 
-    /// Takes a name away.
+    /// Removes a reference.
     pub fn remove_record(&self, reference: &str) -> io::Result<()> {
         remove_tree(&self.record_path(reference))?;
         sync_dir(&self.root.join("images"))
     }
 
-    /// All that there are, by their files.
+    /// Returns all records, keyed by file path.
     pub fn records(&self) -> io::Result<BTreeMap<PathBuf, ImageRecord>> {
         let mut records = BTreeMap::new();
         for entry in fs::read_dir(self.root.join("images"))? {
@@ -341,7 +346,7 @@ impl ImageStore {
         Ok(records)
     }
 
-    /// The image's configuration.
+    /// Reads the image's configuration.
     pub fn config(&self, record: &ImageRecord) -> Result<ImageConfig, RuntimeError> {
         let bytes = self
             .blob(&record.config)
@@ -355,8 +360,9 @@ impl ImageStore {
         })
     }
 
-    /// A container of the image with this configuration has ended being: until now it was in use.
-    pub fn used_until_now(&self, config: &str) -> io::Result<()> {
+    /// Sets the last-use time of the image with this configuration digest to now. Called when one
+    /// of its containers is removed.
+    pub fn touch_image(&self, config: &str) -> io::Result<()> {
         for (path, record) in self.records()? {
             if record.config == config {
                 File::open(path)?.set_modified(SystemTime::now())?;
@@ -365,9 +371,9 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Drops every image that neither a reference in `keep` nor one of `used` (digests of
-    /// configurations) names and that nobody has used for so long, then all layers and blobs
-    /// that no image and no container needs.
+    /// Removes every image that is not in `keep` or `used_configs`, is not marked `kept`, and has
+    /// been unused for `unused_for`. Then removes all layers and blobs that no image or container
+    /// needs.
     pub fn sweep(
         &self,
         keep: &BTreeSet<String>,
@@ -408,7 +414,7 @@ impl ImageStore {
         for entry in fs::read_dir(self.layers_dir())? {
             let entry = entry?;
             if !layers.contains(entry.file_name().to_string_lossy().as_ref()) {
-                // Renamed first: a half-removed layer must not look like a whole one.
+                // Rename first, so that a partly deleted layer never looks complete.
                 let doomed = self.temporary();
                 fs::rename(entry.path(), &doomed)?;
                 swept.layers.push(doomed);
@@ -429,14 +435,14 @@ impl ImageStore {
     }
 }
 
-/// An error with the path that it is about.
+/// Prefixes an error with the path that it concerns.
 pub(crate) fn at(path: &Path, err: io::Error) -> io::Error {
     io::Error::new(err.kind(), format!("{}: {err}", path.display()))
 }
 
-/// These layers (lowest first) without repetitions. Many builders write the same empty layer again and again, and
-/// overlayfs takes none twice. What the topmost does is done, whatever the same did below.
-pub(crate) fn topmost_once(layers: &[String]) -> Vec<String> {
+/// Removes duplicates from `layers` (lowest first), keeping the topmost occurrence, which overrides
+/// the lower ones. Many builders repeat the same empty layer, and overlayfs rejects duplicates.
+pub(crate) fn dedup_layers(layers: &[String]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let mut once: Vec<String> = layers.iter().rev().cloned().collect();
     once.retain(|layer| seen.insert(layer.clone()));
@@ -448,7 +454,7 @@ fn read_record(path: &Path) -> Option<ImageRecord> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-/// The hexadecimal part of "sha256:…"; `None` for every other text.
+/// Returns the hex part of a "sha256:…" digest, or `None` if the digest is malformed.
 pub(crate) fn parse_digest(digest: &str) -> Option<&str> {
     let hex = digest.strip_prefix("sha256:")?;
     let plain = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);

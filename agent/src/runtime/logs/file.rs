@@ -1,9 +1,8 @@
-//! The files that hold a container's output.
+//! The log files that hold a container's output.
 //!
-//! `0` is written to, `1` is the one before it, and so on. One record per line:
-//! `NANOSECONDS 1|2 F|P DATA`, where 1 is standard output and 2 standard error, F a
-//! line whose newline was cut off and P a piece of a longer line. The shim
-//! writes, the agent reads; they share only the files.
+//! File `0` is the current one, `1` the previous one, and so on. Each line is a record `NANOSECONDS
+//! 1|2 F|P DATA`: 1 is standard output, 2 standard error, F a full line with its newline stripped,
+//! and P part of a longer line. The shim writes and the agent reads; they share only the files.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};
@@ -16,26 +15,26 @@ use bytes::Bytes;
 
 use crate::runtime::LogLine;
 
-/// How much of each container's output is kept.
+/// Limits on the size of each container's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
-    /// Bytes of one file before it is rotated; at least 64 KiB.
+    /// Size in bytes at which a file is rotated; at least 64 KiB.
     pub max_bytes: u64,
-    /// Files kept, the current one included; 0 = nothing is kept.
+    /// Number of files to keep, including the current one. 0 disables the log.
     pub max_files: u32,
 }
 
-/// A longer line is cut into pieces of this many bytes.
+/// Maximum bytes of data in one record. Longer lines are split.
 pub(crate) const MAX_PIECE: usize = 16 << 10;
-/// Longest record: time, marks, piece and newline.
+/// Maximum length of a record, including timestamp, flags and newline.
 pub(crate) const MAX_RECORD: usize = MAX_PIECE + 64;
 /// Bytes read at once.
 const READ: usize = 256 << 10;
 
-/// Cuts one stream into records.
+/// A splitter that turns one output stream into log records.
 #[derive(Default)]
 pub(crate) struct Splitter {
-    /// Of a line that has not ended.
+    /// The bytes of an unfinished line.
     pending: Vec<u8>,
 }
 
@@ -60,14 +59,14 @@ impl Splitter {
         }
     }
 
-    /// Appends what is left when the stream has ended.
+    /// Appends the final partial line, if any, at the end of the stream.
     pub fn finish(&mut self, stderr: bool, nanos: i128, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
             self.emit(&head(stderr, nanos), b'P', &[], out);
         }
     }
 
-    /// A record of what was pending and what follows it.
+    /// Appends one record that consists of the pending bytes and `rest`.
     fn emit(&mut self, head: &[u8], mark: u8, rest: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(head);
         out.extend_from_slice(&[mark, b' ']);
@@ -77,23 +76,23 @@ impl Splitter {
     }
 }
 
-/// How records of one moment begin.
+/// Formats the timestamp and stream prefix of a record.
 fn head(stderr: bool, nanos: i128) -> Vec<u8> {
     format!("{nanos} {} ", if stderr { 2 } else { 1 }).into_bytes()
 }
 
-/// How a record begins.
+/// The parsed prefix of a record.
 #[derive(Clone, Copy)]
 struct Head {
-    /// Of the time, from the beginning.
+    /// Length of the timestamp, in bytes.
     length: usize,
     stderr: bool,
-    /// Its line ends here.
+    /// Whether the record ends its line.
     whole: bool,
 }
 
 impl Head {
-    /// Between the time and the data: " 1 F ".
+    /// Length of the flags between the timestamp and the data, such as " 1 F ".
     const MARKS: usize = 5;
 
     fn read(record: &[u8]) -> Option<Self> {
@@ -117,7 +116,7 @@ impl Head {
     }
 }
 
-/// Reads one record, without its newline.
+/// Parses one record, given without its newline.
 pub(crate) fn parse(record: &[u8]) -> Option<LogLine> {
     let head = Head::read(record)?;
     let time: i64 = std::str::from_utf8(&record[..head.length])
@@ -137,8 +136,8 @@ pub(crate) fn parse(record: &[u8]) -> Option<LogLine> {
     })
 }
 
-/// Appends records and rotates. What cannot be written (a full disk) is dropped:
-/// a container must not stand still for its log.
+/// A writer that appends records and rotates files. It drops records that cannot be written (for
+/// example, on a full disk), because logging must never block a container.
 pub(crate) struct LogWriter {
     dir: PathBuf,
     limits: LogLimits,
@@ -162,7 +161,7 @@ impl LogWriter {
         })
     }
 
-    /// `records` ends at the end of a record.
+    /// Appends `records`, which must end at a record boundary.
     pub fn write(&mut self, records: &[u8]) {
         if records.is_empty() || self.limits.max_files == 0 {
             return;
@@ -173,13 +172,15 @@ impl LogWriter {
         if let Some(file) = &mut self.file {
             match file.write_all(records) {
                 Ok(()) => self.size += records.len() as u64,
-                // Half a record may be there; a newline keeps it from spoiling the next.
+                // Part of a record may have been written; a newline keeps it from corrupting the
+                // next.
                 Err(_) => drop(file.write_all(b"\n")),
             }
         }
     }
 
-    /// Goes on with the old file where no new one can be made: the disk may be full.
+    /// Rotates the files. Keeps using the current file if a new one cannot be created, as on a full
+    /// disk.
     fn rotate(&mut self) {
         let name = |index: u32| self.dir.join(index.to_string());
         let new = self.dir.join("new");
@@ -198,7 +199,7 @@ impl LogWriter {
     }
 }
 
-/// The files of a log, newest first, each with its inode.
+/// Opens the files of a log, newest first, each with its inode number.
 fn files(dir: &Path) -> Vec<(File, u64)> {
     let mut files = Vec::new();
     for index in 0u32.. {
@@ -211,15 +212,16 @@ fn files(dir: &Path) -> Vec<(File, u64)> {
     files
 }
 
-/// Tells where lines begin among records: those of both streams are mixed, and a long line has several.
+/// A tracker of line starts. The records of the two streams are interleaved, and a long line spans
+/// several records.
 #[derive(Debug, Default)]
 struct Lines {
-    /// By stream: the last record was a piece, and its line goes on.
+    /// For each stream, whether its last record was a partial line.
     within: [bool; 2],
 }
 
 impl Lines {
-    /// Whether this record begins a line.
+    /// Returns whether this record starts a line.
     fn begins(&mut self, record: Head) -> bool {
         let within = &mut self.within[usize::from(record.stderr)];
         let begins = !*within;
@@ -228,18 +230,18 @@ impl Lines {
     }
 }
 
-/// Cuts a file, or several, into records.
+/// A read buffer that splits log files into records.
 #[derive(Default)]
 struct Records {
     buffer: Vec<u8>,
-    /// Where the next record begins.
+    /// Offset of the next record.
     at: usize,
-    /// Up to here there is no end of it.
+    /// Offset up to which the buffer has been searched for a newline.
     scanned: usize,
 }
 
 impl Records {
-    /// The next whole record, without its newline.
+    /// Returns the range of the next complete record, without its newline.
     fn next(&mut self) -> Option<Range<usize>> {
         let end = self.scanned + memchr::memchr(b'\n', &self.buffer[self.scanned..])?;
         let record = self.at..end;
@@ -248,12 +250,12 @@ impl Records {
         Some(record)
     }
 
-    /// Reads more. 0 at the end of the file.
+    /// Reads more data. Returns 0 at the end of the file.
     fn fill(&mut self, file: &mut File) -> io::Result<usize> {
         self.buffer.drain(..self.at);
         self.at = 0;
         if self.buffer.len() > MAX_RECORD {
-            // Not written by a shim. Skip to the next newline.
+            // Too long to have been written by a shim. Skip to the next newline.
             self.buffer.clear();
         }
         self.scanned = self.buffer.len();
@@ -262,7 +264,7 @@ impl Records {
     }
 }
 
-/// How many lines begin in a file.
+/// Counts the lines that start in a file.
 fn count_lines(mut file: &File) -> io::Result<u64> {
     let (mut records, mut lines, mut count) = (Records::default(), Lines::default(), 0);
     file.rewind()?;
@@ -281,27 +283,27 @@ fn count_lines(mut file: &File) -> io::Result<u64> {
     Ok(count)
 }
 
-/// Where somebody stopped reading. Of a file that is there no more: at the oldest that is.
+/// A read position in a log. If its file no longer exists, reading resumes at the oldest file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Position {
     pub inode: u64,
     pub offset: u64,
 }
 
-/// Reads records in order, across rotations.
+/// A reader that returns records in order, across rotations.
 pub(crate) struct LogReader {
-    /// Stays the log's when that is moved.
+    /// The open log directory, which stays valid if the log is moved.
     dir: File,
     file: Option<(File, u64)>,
     records: Records,
     lines: Lines,
-    /// Lines still to leave out, and whether the current one of each stream is.
+    /// Number of lines still to skip, and whether the current line of each stream is being skipped.
     skip: u64,
     skipped: [bool; 2],
 }
 
 impl LogReader {
-    /// Starts `tail` lines before the end, or at the oldest that is kept.
+    /// Opens the log `tail` lines before its end, or at its oldest line if `tail` is `None`.
     pub fn open(dir: &Path, tail: Option<u64>) -> io::Result<Self> {
         let mut reader = Self {
             dir: File::open(dir)?,
@@ -326,7 +328,7 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Goes on where another reader has stopped.
+    /// Opens the log at a saved position.
     pub fn open_at(dir: &Path, at: Position) -> io::Result<Self> {
         let mut reader = Self::open(dir, None)?;
         let mut files = files(&reader.path()).into_iter();
@@ -339,7 +341,7 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Behind the last record that was returned.
+    /// Returns the position after the last returned record.
     pub fn position(&mut self) -> io::Result<Position> {
         let Some((file, inode)) = &mut self.file else {
             return Ok(Position::default());
@@ -355,7 +357,7 @@ impl LogReader {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
-    /// The next record, or `None` at the end of what is written so far.
+    /// Returns the next record, or `None` at the current end of the log.
     pub fn next(&mut self) -> io::Result<Option<LogLine>> {
         loop {
             while let Some(record) = self.records.next() {
@@ -368,7 +370,7 @@ impl LogReader {
                     *skipped = self.skip > 0;
                     self.skip -= u64::from(*skipped);
                 }
-                // What cannot be parsed was not written by a shim.
+                // Skip malformed records, which were not written by a shim.
                 if !*skipped && let Some(line) = parse(record) {
                     return Ok(Some(line));
                 }
@@ -383,7 +385,7 @@ impl LogReader {
         }
     }
 
-    /// Whether somebody has cut the current file, as programs that rotate logs do. Then it is read from its beginning.
+    /// Returns whether the current file was truncated, as by logrotate, and rewinds it if so.
     fn was_emptied(&mut self) -> io::Result<bool> {
         let Some((file, _)) = &mut self.file else {
             return Ok(false);
@@ -396,7 +398,7 @@ impl LogReader {
         Ok(emptied)
     }
 
-    /// At the end of the current file: on to the one written after it, if there is one.
+    /// Moves from the end of the current file to the next newer one, if there is one.
     fn advance(&mut self) -> io::Result<bool> {
         let mut files = files(&self.path());
         let at = self
@@ -406,18 +408,18 @@ impl LogReader {
         let next = match (at, files.len()) {
             (Some(0), _) | (None, 0) => return Ok(false),
             (Some(at), _) => at - 1,
-            // The first, or ours was rotated away: the oldest there is.
+            // No file is open yet, or the open file was rotated away: use the oldest file.
             (None, count) => count - 1,
         };
         if at.is_some()
             && let Some((file, _)) = &mut self.file
-            // Written between the last read and the rotation.
+            // Data may have been written between the last read and the rotation.
             && self.records.fill(file)? > 0
         {
             return Ok(true);
         }
         self.records = Records::default();
-        // As they were counted.
+        // Reset per file, to match `count_lines`.
         self.lines = Lines::default();
         self.file = Some(files.swap_remove(next));
         Ok(true)

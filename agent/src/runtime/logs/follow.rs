@@ -1,7 +1,7 @@
-//! A container's log as a stream, which may go on until the container has ended.
+//! Streams a container's log, optionally following it until the container exits.
 //!
-//! Watches the log's directory and the container's with inotify. Owns no loop: it
-//! reads when the stream is polled, so a slow reader costs nothing.
+//! Watches the log directory and the container directory with inotify. Starts no background loop:
+//! it reads only when polled, so a slow reader costs nothing.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -29,22 +29,23 @@ impl AsRawFd for Watch {
     }
 }
 
-/// What a follower does at the end of what is written.
+/// The behaviour of a follower at the current end of the log.
 enum AtEnd {
     Stop,
     Watch(AsyncFd<Watch>),
-    /// The system gives no watch: most have 128 for each user.
-    LookAgain,
+    /// Poll, because no inotify instance or watch is available. Most systems allow 128 instances
+    /// per user.
+    Poll,
 }
 
-/// Where to begin.
+/// The position at which to start reading.
 pub(crate) enum Start {
-    /// So many lines before the end; none = at the oldest.
+    /// This many lines before the end; `None` starts at the oldest line.
     Tail(Option<u64>),
     At(Position),
 }
 
-/// Reads a log batch by batch, until its container has ended if it is to follow it.
+/// A reader that returns a log in batches and can follow it until the container exits.
 pub(crate) struct Follower {
     dir: PathBuf,
     reader: Option<LogReader>,
@@ -58,11 +59,11 @@ fn failed(err: impl std::fmt::Display) -> RuntimeError {
     }
 }
 
-/// Watches the log's directory and the container's.
+/// Watches the log directory and the container directory.
 fn watch(dir: &Path) -> io::Result<AtEnd> {
     let watch = match Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK) {
         Ok(watch) => watch,
-        Err(Errno::EMFILE) => return Ok(AtEnd::LookAgain),
+        Err(Errno::EMFILE) => return Ok(AtEnd::Poll),
         Err(err) => return Err(err.into()),
     };
     let events = AddWatchFlags::IN_MODIFY
@@ -73,7 +74,7 @@ fn watch(dir: &Path) -> io::Result<AtEnd> {
     for dir in [&dir.join(names::LOG), dir] {
         match watch.add_watch(dir, events) {
             Ok(_) => {}
-            Err(Errno::ENOSPC) => return Ok(AtEnd::LookAgain),
+            Err(Errno::ENOSPC) => return Ok(AtEnd::Poll),
             Err(err) => return Err(err.into()),
         }
     }
@@ -106,7 +107,7 @@ pub(crate) async fn stream(dir: PathBuf, options: LogOptions) -> Result<LogStrea
 
 impl Follower {
     pub async fn open(dir: PathBuf, follow: bool, start: Start) -> Result<Self, RuntimeError> {
-        // Before the first read: what comes after it wakes us.
+        // Set up the watch before the first read, so that no write is missed.
         let at_end = match follow {
             true => watch(&dir).map_err(failed)?,
             false => AtEnd::Stop,
@@ -124,20 +125,20 @@ impl Follower {
         })
     }
 
-    /// Behind the last line that was returned.
+    /// Returns the position after the last returned line.
     pub fn position(&mut self) -> Option<Position> {
         self.reader.as_mut()?.position().ok()
     }
 
-    /// At least one line; none at the end.
+    /// Returns the next non-empty batch of lines, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<LogLine>>, RuntimeError> {
         loop {
-            // Looked at before reading: what was written before the end is read after it.
+            // Check for exit before reading, so that everything written before the exit is read.
             let ended = read_exit(&self.dir).is_some() || !self.dir.exists();
             let mut reader = self
                 .reader
                 .take()
-                .ok_or_else(|| failed("reading failed before"))?;
+                .ok_or_else(|| failed("an earlier read of the log failed"))?;
             let (reader, lines) = tokio::task::spawn_blocking(move || {
                 let mut lines = Vec::new();
                 while lines.len() < BATCH
@@ -157,7 +158,7 @@ impl Follower {
             match &mut self.at_end {
                 _ if ended => return Ok(None),
                 AtEnd::Stop => return Ok(None),
-                AtEnd::LookAgain => tokio::time::sleep(LOG_LOOK).await,
+                AtEnd::Poll => tokio::time::sleep(LOG_LOOK).await,
                 AtEnd::Watch(watch) => {
                     let mut guard = watch.readable_mut().await.map_err(failed)?;
                     while guard.get_inner().0.read_events().is_ok() {}

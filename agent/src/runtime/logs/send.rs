@@ -1,8 +1,9 @@
-//! Sends containers' output on, to where their log driver says.
+//! Forwards container output to the destination of its log driver.
 //!
-//! One loop per container follows the files of its log and notes beside them how far it came, so that the next agent goes
-//! on there. No container waits for a receiver that is slow or away: its lines stay in the files, and those that are
-//! rotated away meanwhile are lost. After a crash some may be sent twice.
+//! One loop per container follows the log files and saves its position beside them, so that a
+//! restarted agent resumes there. A slow or unreachable receiver never blocks the container: lines
+//! stay in the files, and are lost only if they are rotated away first. After a crash, some lines
+//! may be sent twice.
 
 mod journald;
 mod otlp;
@@ -19,33 +20,33 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::file::Position;
 use super::follow::{Follower, Start};
-use super::sent::Sent;
+use super::metadata::LogMetadata;
 use crate::owner::Owner;
 use crate::panics::caught;
 use crate::runtime::{LogLine, RuntimeError};
 use crate::timing::{RECEIVER_AWAY_MAX, RECEIVER_MAX, RETRY, RETRY_MAX};
 
-/// In the container's directory: how far its log was sent.
+/// Name of the file in the container's directory that stores the position of the last line sent.
 const POSITION: &str = "sent";
 
-/// Why lines were not taken.
+/// An error from sending log lines.
 #[derive(Debug, thiserror::Error)]
 enum SendError {
-    /// Worth another attempt.
+    /// A temporary failure; the lines should be retried.
     #[error("{0}")]
-    Away(String),
-    /// These lines never will be.
+    Unavailable(String),
+    /// A permanent failure; the lines are dropped.
     #[error("{0}")]
     Refused(String),
 }
 
 impl From<std::io::Error> for SendError {
     fn from(err: std::io::Error) -> Self {
-        Self::Away(err.to_string())
+        Self::Unavailable(err.to_string())
     }
 }
 
-/// Somebody who takes lines.
+/// A client for one log driver's destination.
 enum Receiver {
     Journald(journald::Journal),
     Syslog(Box<syslog::Server>),
@@ -53,25 +54,26 @@ enum Receiver {
 }
 
 impl Receiver {
-    fn new(to: Destination, sent: &Sent) -> Option<Self> {
+    fn new(to: Destination, metadata: &LogMetadata) -> Option<Self> {
         Some(match to {
             Destination::Files => return None,
             Destination::Journald => Self::Journald(journald::Journal::default()),
             Destination::Syslog(to) => Self::Syslog(Box::new(syslog::Server::new(to))),
-            Destination::Otlp(to) => Self::Otlp(otlp::Collector::new(to, sent)),
+            Destination::Otlp(to) => Self::Otlp(otlp::Collector::new(to, metadata)),
         })
     }
 
-    /// Sends lines, or those of them that were not sent when it failed before. `done` counts them.
+    /// Sends the lines from index `done` onwards. May advance `done`, so that a retry skips lines
+    /// that were already sent.
     async fn send(
         &mut self,
-        sent: &Sent,
+        metadata: &LogMetadata,
         lines: &[LogLine],
         done: &mut usize,
     ) -> Result<(), SendError> {
         match self {
-            Self::Journald(journal) => journal.send(sent, lines, done).await,
-            Self::Syslog(server) => server.send(sent, lines, done).await,
+            Self::Journald(journal) => journal.send(metadata, lines, done).await,
+            Self::Syslog(server) => server.send(metadata, lines, done).await,
             Self::Otlp(collector) => collector.send(&lines[*done..]).await,
         }
     }
@@ -86,7 +88,7 @@ fn read_position(dir: &Path) -> Position {
     }
 }
 
-/// The container may have been removed: then nobody needs it.
+/// Saves the position. Errors are ignored, because the container may have been removed.
 fn write_position(dir: &Path, at: Position) {
     let new = dir.join("sent.new");
     if fs::write(&new, format!("{} {}\n", at.inode, at.offset)).is_ok() {
@@ -94,44 +96,46 @@ fn write_position(dir: &Path, at: Position) {
     }
 }
 
-/// The loops of this agent, by the container's ID.
+/// The agent's log forwarding loops, by container ID.
 #[derive(Default)]
 pub(crate) struct Senders(Mutex<HashMap<String, AbortOnDropHandle<()>>>);
 
 impl Senders {
-    /// Sends what the container says from now on, and what was not sent yet. Does nothing if it stays on this node.
-    pub fn begin(&self, owner: &Owner, dir: PathBuf, sent: Sent) {
+    /// Starts forwarding the container's unsent and future output. Does nothing if the log driver
+    /// only writes local files.
+    pub fn begin(&self, owner: &Owner, dir: PathBuf, metadata: LogMetadata) {
         let mut senders = self.0.lock();
         senders.retain(|_, sender| !sender.is_finished());
-        // It was checked before the container was made.
-        let destination = sent.driver().destination().ok();
+        // The driver options were validated before the container was created.
+        let destination = metadata.driver().destination().ok();
         let Some(to) = destination.filter(|to| *to != Destination::Files) else {
             return;
         };
-        // One that still has lines of the last start to send: this one goes on with them.
+        // Replace a loop that is still sending lines from the previous run; the new loop resumes
+        // them.
         drop(senders.remove(owner.as_str()));
         let sender = tokio::spawn(async move {
             let attempt = || async {
-                match Receiver::new(to.clone(), &sent) {
-                    Some(mut receiver) => follow_and_send(&dir, &sent, &mut receiver).await,
+                match Receiver::new(to.clone(), &metadata) {
+                    Some(mut receiver) => follow_and_send(&dir, &metadata, &mut receiver).await,
                     None => Ok(()),
                 }
             };
-            keep_sending(&dir, &sent, attempt).await;
+            keep_sending(&dir, &metadata, attempt).await;
         });
         senders.insert(owner.to_string(), AbortOnDropHandle::new(sender));
     }
 }
 
 /// Repeats `attempt` after an error or a panic, until it succeeds or the container is removed.
-async fn keep_sending<F>(dir: &Path, sent: &Sent, attempt: impl Fn() -> F)
+async fn keep_sending<F>(dir: &Path, metadata: &LogMetadata, attempt: impl Fn() -> F)
 where
     F: Future<Output = Result<(), String>>,
 {
     let mut wait = RETRY;
     while let Ok(Err(reason)) | Err(reason) = caught(attempt()).await {
-        let (container, driver) = (&sent.name, &sent.driver);
-        tracing::warn!(container, driver, reason, "lines of a log are not sent");
+        let (container, driver) = (&metadata.name, &metadata.driver);
+        tracing::warn!(container, driver, reason, "log forwarding failed");
         if !dir.exists() {
             return;
         }
@@ -140,14 +144,14 @@ where
     }
 }
 
-/// Returns when the container has ended and all of its lines are sent, or given up.
-async fn follow_and_send(dir: &Path, sent: &Sent, receiver: &mut Receiver) -> Result<(), String> {
+/// Forwards the log until the container has exited and all its lines are sent or abandoned.
+async fn follow_and_send(dir: &Path, metadata: &LogMetadata, receiver: &mut Receiver) -> Result<(), String> {
     let text = |err: RuntimeError| err.to_string();
     let start = Start::At(read_position(dir));
     let log = Follower::open(dir.to_owned(), true, start).await;
     let mut log = log.map_err(text)?;
     while let Some(lines) = log.next().await.map_err(text)? {
-        send_all(dir, sent, receiver, &lines).await?;
+        send_all(dir, metadata, receiver, &lines).await?;
         if let Some(position) = log.position() {
             let dir = dir.to_owned();
             let written = tokio::task::spawn_blocking(move || write_position(&dir, position));
@@ -157,34 +161,35 @@ async fn follow_and_send(dir: &Path, sent: &Sent, receiver: &mut Receiver) -> Re
     Ok(())
 }
 
-/// Tries until the lines are taken. Gives up some time after their container was removed.
+/// Retries until the receiver accepts or rejects the lines. Gives up [`RECEIVER_AWAY_MAX`] after
+/// the container is removed.
 async fn send_all(
     dir: &Path,
-    sent: &Sent,
+    metadata: &LogMetadata,
     receiver: &mut Receiver,
     lines: &[LogLine],
 ) -> Result<(), String> {
     let (mut done, mut wait, mut removed) = (0, RETRY, None);
     while done < lines.len() {
-        let sending = receiver.send(sent, lines, &mut done);
+        let sending = receiver.send(metadata, lines, &mut done);
         let result = tokio::time::timeout(RECEIVER_MAX, sending).await;
-        let late = |_| Err(SendError::Away("no answer".to_owned()));
+        let late = |_| Err(SendError::Unavailable("timed out".to_owned()));
         let reason = match result.unwrap_or_else(late) {
             Ok(()) => return Ok(()),
             Err(SendError::Refused(reason)) => {
                 tracing::warn!(
-                    container = sent.name,
-                    driver = sent.driver,
+                    container = metadata.name,
+                    driver = metadata.driver,
                     reason,
-                    "lines refused"
+                    "the log receiver rejected lines; dropping them"
                 );
                 return Ok(());
             }
-            Err(SendError::Away(reason)) => reason,
+            Err(SendError::Unavailable(reason)) => reason,
         };
         if wait == RETRY {
-            let (container, driver) = (&sent.name, &sent.driver);
-            tracing::warn!(container, driver, reason, "its log waits for its receiver");
+            let (container, driver) = (&metadata.name, &metadata.driver);
+            tracing::warn!(container, driver, reason, "the log receiver is unavailable; retrying");
         }
         if !dir.exists() {
             let since: &mut Instant = removed.get_or_insert_with(Instant::now);
@@ -198,14 +203,14 @@ async fn send_all(
     Ok(())
 }
 
-/// A line without its end, which terminals write in another way.
+/// Returns the line without its trailing LF, or CRLF from a terminal.
 fn text(line: &LogLine) -> &[u8] {
     let data = line.data.strip_suffix(b"\n").unwrap_or(&line.data);
     data.strip_suffix(b"\r").unwrap_or(data)
 }
 
-/// Whether this is a piece of a line that goes on.
-fn is_piece(line: &LogLine) -> bool {
+/// Returns whether this is a partial line.
+fn is_partial(line: &LogLine) -> bool {
     !line.data.ends_with(b"\n")
 }
 

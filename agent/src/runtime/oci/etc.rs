@@ -1,45 +1,48 @@
-//! Files of a container that say who is called how. They are mounted into it, so it may change them.
+//! Writes and updates a container's `/etc/hosts` and `/etc/resolv.conf`. Both are bind-mounted, so
+//! the container can modify them.
 
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Bytes of a file that is looked at. Lists of blocked hosts have some megabytes.
+/// Maximum bytes read from one file. Host blocklists can be several megabytes.
 const LENGTH_MAX: u64 = 16 << 20;
-/// `/etc/hosts`
+/// Name of the file mounted at `/etc/hosts`.
 pub(super) const HOSTS: &str = "hosts";
-/// `/etc/resolv.conf`
+/// Name of the file mounted at `/etc/resolv.conf`.
 pub(super) const RESOLV_CONF: &str = "resolv.conf";
 
-/// Where it is kept what a file was made with.
-fn made_with(name: &str) -> String {
+/// Returns the name of the copy that holds the file's generated contents.
+fn original_name(name: &str) -> String {
     format!("{name}.made")
 }
 
-/// Writes a file for a container that begins.
+/// Writes the file for a container that is about to start.
 pub(super) fn write(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     fs::write(dir.join(name), text)?;
-    fs::write(dir.join(made_with(name)), text)
+    fs::write(dir.join(original_name(name)), text)
 }
 
-/// Writes it anew for one that runs. The file stays the same one, since it is mounted.
-pub(super) fn renew(dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let made = fs::read_to_string(dir.join(made_with(name)));
-    // Of a container that an earlier version has made.
-    let made = made.unwrap_or_default();
+/// Updates the file for a running container, preserving the container's own edits. Writes in place,
+/// because the file is bind-mounted.
+pub(super) fn update(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    let original = fs::read_to_string(dir.join(original_name(name)));
+    // Containers created by an earlier release have no such copy.
+    let original = original.unwrap_or_default();
     let mut now = Vec::new();
-    // What is longer was written by somebody who means no good.
+    // Limit the read: the container can make the file arbitrarily large.
     let file = fs::File::open(dir.join(name))?;
     let length = file.take(LENGTH_MAX).read_to_end(&mut now)?;
     let now = String::from_utf8_lossy(&now);
     write(dir, name, text)?;
-    if now != made && !made.is_empty() && (length as u64) < LENGTH_MAX {
-        fs::write(dir.join(name), merged(&now, &made, text))?;
+    if now != original && !original.is_empty() && (length as u64) < LENGTH_MAX {
+        fs::write(dir.join(name), merged(&now, &original, text))?;
     }
     Ok(())
 }
 
-/// What somebody has made of `before`, with the lines that `after` has otherwise.
+/// Applies the line changes from `before` to `after` to `now`, the container's edited copy of
+/// `before`.
 fn merged(now: &str, before: &str, after: &str) -> String {
     let is_in = |text: &str, line: &str| text.lines().any(|other| other == line);
     let kept = now
@@ -54,16 +57,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_container_has_changed_stays() {
+    fn an_update_preserves_the_containers_edits() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, read) = (dir.path(), || {
             fs::read_to_string(dir.path().join(HOSTS)).unwrap()
         });
         write(dir, HOSTS, "a\nb\n").unwrap();
-        renew(dir, HOSTS, "a\nc\n").unwrap();
+        update(dir, HOSTS, "a\nc\n").unwrap();
         assert_eq!(read(), "a\nc\n");
         fs::write(dir.join(HOSTS), "a\nc\nown\n").unwrap();
-        renew(dir, HOSTS, "a\nd\n").unwrap();
+        update(dir, HOSTS, "a\nd\n").unwrap();
         assert_eq!(read(), "a\nown\nd\n");
     }
 }

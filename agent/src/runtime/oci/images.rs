@@ -1,183 +1,40 @@
-//! The images of this node, as people see and change them.
+//! The image service of [`OciRuntime`].
+
+mod lookup;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::path::PathBuf;
 
 use serde_json::Value;
 use swarm_proto::id::docker_id;
-use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
-use tokio::sync::mpsc;
 
+use self::lookup::{NamedImage, all, chain, describe, find, raw_config};
 use super::OciRuntime;
+use super::byte_stream::packed;
 use super::in_use::InUse;
-use super::personal::{Source, feed};
 use crate::owner::Owner;
-use crate::runtime::images::load::{Files, Found, keep_layer};
-use crate::runtime::images::people::{
-    HistoryEntry, Image, Images, Progress, ProgressStream, PruneOptions, Removed, Teller, familiar,
+use crate::runtime::images::service::{
+    HistoryEntry, Image, Images, ProgressStream, PruneOptions, Removed, familiar,
 };
-use crate::runtime::images::platform::Platforms;
-use crate::runtime::images::pull::{Puller, blocking, parse, short};
-use crate::runtime::images::push::push;
+use crate::runtime::images::pull::{blocking, parse, short};
 use crate::runtime::images::registry::RegistryError;
-use crate::runtime::images::store::{
-    ImageRecord, ImageStore, digest_of, parse_digest, topmost_once,
-};
-use crate::runtime::personal::ByteStream;
+use crate::runtime::images::store::{ImageRecord, parse_digest};
+use crate::runtime::standalone::ByteStream;
 use crate::runtime::shim::record;
-use crate::runtime::spec::bundle::ImageConfig;
 use crate::runtime::tree::remove_tree;
 use crate::runtime::{ContainerState, RuntimeError};
 
-/// Lines about a pull on their way.
-const QUEUE: usize = 64;
-
-/// One image with all its names.
-#[derive(Clone, Debug)]
-struct Named {
-    /// Digest of its configuration.
-    id: String,
-    records: Vec<ImageRecord>,
-}
-
 /// A container that uses an image.
-struct User {
+struct ImageUser {
     id: String,
     runs: bool,
 }
 
-impl Named {
-    /// "nginx:latest"
-    fn tags(&self) -> Vec<String> {
-        let names = self.records.iter().map(|record| record.reference.as_str());
-        let tags = names.filter(|name| !name.contains('@') && parse_digest(name).is_none());
-        tags.map(|name| familiar(name).to_owned()).collect()
-    }
-
-    /// "nginx@sha256:…"
-    fn digests(&self) -> Vec<String> {
-        let found = self.records.iter().filter_map(|record| {
-            let (name, digest) = match record.reference.split_once('@') {
-                None if parse_digest(&record.reference).is_some() => return None,
-                Some((name, digest)) => (name, digest),
-                None => (record.reference.as_str(), record.digests.last()?.as_str()),
-            };
-            let name = familiar(name);
-            // Without the tag, which comes after the last slash.
-            let end = name.rfind('/').map_or(0, |slash| slash + 1);
-            let end = name[end..]
-                .find(':')
-                .map_or(name.len(), |colon| end + colon);
-            Some(format!("{}@{digest}", &name[..end]))
-        });
-        found.collect::<BTreeSet<String>>().into_iter().collect()
-    }
-}
-
-/// All images that are whole, by ID.
-fn all(store: &ImageStore) -> io::Result<BTreeMap<String, Named>> {
-    let mut images: BTreeMap<String, Named> = BTreeMap::new();
-    for record in store.records()?.into_values() {
-        if store.is_complete(&record) {
-            let id = record.config.clone();
-            let image = images.entry(id.clone()).or_insert(Named {
-                id,
-                records: Vec::new(),
-            });
-            image.records.push(record);
-        }
-    }
-    Ok(images)
-}
-
-/// What a name, an ID or its first digits mean. Also whether it was an ID.
-fn find(store: &ImageStore, wanted: &str) -> Result<(Named, bool), RuntimeError> {
-    let failed = |err: io::Error| RuntimeError::Failed {
-        step: "find image",
-        reason: err.to_string(),
-    };
-    let images = all(store).map_err(failed)?;
-    if let Ok(name) = ImageRef::parse(wanted) {
-        let whole = name.whole();
-        let named = |image: &&Named| {
-            image.records.iter().any(|record| {
-                let pinned = name
-                    .digest()
-                    .is_some_and(|digest| record.digests.iter().any(|known| known == digest));
-                record.reference == whole || pinned
-            })
-        };
-        if let Some(image) = images.values().find(named) {
-            return Ok((image.clone(), false));
-        }
-    }
-    let digits = wanted.strip_prefix("sha256:").unwrap_or(wanted);
-    let is_hex = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let mut found = images
-        .values()
-        .filter(|image| image.id[7..].starts_with(digits));
-    match (is_hex.then(|| found.next()).flatten(), found.next()) {
-        (Some(image), None) => Ok((image.clone(), true)),
-        (Some(_), Some(_)) => Err(RuntimeError::InvalidConfig(format!(
-            "ambiguous image ID {wanted:?}: more digits are needed"
-        ))),
-        _ => Err(RuntimeError::NoSuchImage {
-            image: wanted.to_owned(),
-        }),
-    }
-}
-
-fn describe(store: &ImageStore, image: &Named) -> io::Result<Image> {
-    let config = raw_config(store, &image.id)?;
-    let text = |name: &str| config[name].as_str().unwrap_or_default().to_owned();
-    let mut size = 0;
-    for layer in image
-        .records
-        .first()
-        .into_iter()
-        .flat_map(|one| &one.layers)
-    {
-        size += store.layer_size(layer)?;
-    }
-    let layers = config["rootfs"]["diff_ids"].clone();
-    Ok(Image {
-        id: image.id.clone(),
-        tags: image.tags(),
-        digests: image.digests(),
-        created: text("created"),
-        size,
-        architecture: text("architecture"),
-        variant: text("variant"),
-        os: text("os"),
-        author: text("author"),
-        comment: text("comment"),
-        layers: serde_json::from_value(layers).unwrap_or_default(),
-        config: config["config"].clone(),
-    })
-}
-
-fn raw_config(store: &ImageStore, id: &str) -> io::Result<Value> {
-    let bytes = store.blob(id).ok_or(io::ErrorKind::NotFound)?;
-    serde_json::from_slice(&bytes).map_err(io::Error::other)
-}
-
-/// The names by which Docker knows layers on top of each other, lowest first.
-fn chain(layers: &[String]) -> Vec<String> {
-    let mut chain: Vec<String> = Vec::new();
-    for layer in layers {
-        chain.push(match chain.last() {
-            None => layer.clone(),
-            Some(below) => digest_of(format!("{below} {layer}").as_bytes()),
-        });
-    }
-    chain
-}
-
 impl OciRuntime {
-    /// What an image name or ID means here.
+    /// Finds an image by name, ID or ID prefix.
     pub(super) async fn find_image(&self, wanted: &str) -> Result<ImageRecord, RuntimeError> {
         let (store, name) = (self.store.clone(), wanted.to_owned());
         let found = tokio::task::spawn_blocking(move || find(&store, &name)).await;
@@ -188,9 +45,9 @@ impl OciRuntime {
         })
     }
 
-    /// The containers of each image, by its ID.
-    fn users(&self) -> io::Result<BTreeMap<String, Vec<User>>> {
-        let mut users: BTreeMap<String, Vec<User>> = BTreeMap::new();
+    /// Returns the containers that use each image, by image ID.
+    fn users(&self) -> io::Result<BTreeMap<String, Vec<ImageUser>>> {
+        let mut users: BTreeMap<String, Vec<ImageUser>> = BTreeMap::new();
         for entry in fs::read_dir(self.config.root.join("containers"))? {
             let dir = entry?.path();
             if let Ok(shim) = record::load(&dir) {
@@ -200,13 +57,13 @@ impl OciRuntime {
                 users
                     .entry(shim.image_config)
                     .or_default()
-                    .push(User { id, runs });
+                    .push(ImageUser { id, runs });
             }
         }
         Ok(users)
     }
 
-    /// Removes layers and configurations that nothing needs any more. While something is pulled that is left for later.
+    /// Deletes unreferenced layers and configurations. Does nothing while a pull is in progress.
     async fn drop_layers(&self) -> Result<(), RuntimeError> {
         let Ok(_images) = self.images.clone().try_write_owned() else {
             return Ok(());
@@ -221,8 +78,8 @@ impl OciRuntime {
         .await
     }
 
-    /// Takes names away, and tells what has become of the image.
-    async fn forget(&self, image: Named, names: Vec<String>) -> Result<Vec<Removed>, RuntimeError> {
+    /// Removes the references `names`, and the image if none remain. Returns the list of removals.
+    async fn remove_references(&self, image: NamedImage, names: Vec<String>) -> Result<Vec<Removed>, RuntimeError> {
         let store = self.store.clone();
         let removed = blocking(move || {
             let last = names.len() == image.records.len();
@@ -340,7 +197,7 @@ impl Images for OciRuntime {
         let _images = self.images.read().await;
         let record = ImageRecord {
             reference: name.whole(),
-            // It came from elsewhere.
+            // The digests belong to the original repository, not to the new name.
             digests: Vec::new(),
             kept: true,
             ..self.find_image(image).await?
@@ -348,7 +205,7 @@ impl Images for OciRuntime {
         let store = self.store.clone();
         blocking(move || {
             store.put_record(&record)?;
-            // It has a name now.
+            // Remove the untagged record, now that the image has a name.
             store.remove_record(&record.config)
         })
         .await
@@ -382,13 +239,13 @@ impl Images for OciRuntime {
                 ));
             }
             return match (tags > 1, names.contains(&whole)) {
-                (true, true) => self.forget(image, vec![whole]).await,
-                // By a digest, which stands for all of its tags.
+                (true, true) => self.remove_references(image, vec![whole]).await,
+                // The image was named by a digest, which covers all its tags.
                 (true, false) if !force => conflict(format!(
                     "conflict: unable to delete {id} (must be forced) - image is referenced in multiple repositories"
                 )),
-                // With the last tag goes what it was pinned to.
-                _ => self.forget(image, names).await,
+                // Removing the last tag also removes the digest references.
+                _ => self.remove_references(image, names).await,
             };
         }
         if let Some(user) = users.iter().find(|user| user.runs) {
@@ -408,7 +265,7 @@ impl Images for OciRuntime {
                 &user.id[..12]
             ));
         }
-        self.forget(image, names).await
+        self.remove_references(image, names).await
     }
 
     async fn prune(&self, options: &PruneOptions) -> Result<(Vec<Removed>, u64), RuntimeError> {
@@ -441,7 +298,7 @@ impl Images for OciRuntime {
             }
             let names = named.records.iter().map(|one| one.reference.clone());
             let names = names.collect();
-            removed.extend(self.forget(named, names).await?);
+            removed.extend(self.remove_references(named, names).await?);
             freed += image.size;
         }
         Ok((removed, freed))
@@ -453,89 +310,11 @@ impl Images for OciRuntime {
         platform: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<ProgressStream, RuntimeError> {
-        let reference = parse(image)?;
-        let other = match platform {
-            "" => None,
-            platform => Some(Platforms::only(platform).map_err(RuntimeError::InvalidConfig)?),
-        };
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (images, puller, store) =
-            (self.images.clone(), self.puller.clone(), self.store.clone());
-        let image = image.to_owned();
-        // Ends when the client goes.
-        tokio::spawn(async move {
-            let teller = Teller(Some(sender.clone()));
-            let pull = async {
-                let _images = images.read().await;
-                let (known, name) = (store.clone(), reference.whole());
-                let before = blocking(move || Ok(known.find(&name))).await?;
-                let machine = other.as_ref().unwrap_or(Platforms::this());
-                let mut record = puller
-                    .pull_for(&image, auth.as_ref(), machine, &teller)
-                    .await?;
-                let is_new = before.is_none_or(|before| before.config != record.config);
-                record.reference = reference.whole();
-                record.kept = true;
-                let digest = record.digests.last().cloned().unwrap_or_default();
-                blocking(move || store.put_record(&record)).await?;
-                let whole = reference.whole();
-                teller.say("", &format!("Digest: {digest}")).await;
-                let status = match is_new {
-                    true => "Downloaded newer image for",
-                    false => "Image is up to date for",
-                };
-                teller
-                    .say("", &format!("Status: {status} {}", familiar(&whole)))
-                    .await;
-                Ok::<_, RuntimeError>(())
-            };
-            let pulled = tokio::select! {
-                () = sender.closed() => return,
-                pulled = pull => pulled,
-            };
-            if let Err(err) = pulled {
-                let _ = sender.send(Err(err)).await;
-            }
-        });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(
-            receiver,
-        )))
+        self.pull_image(image, platform, auth)
     }
 
     async fn load(&self, archive: ByteStream) -> Result<ProgressStream, RuntimeError> {
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (images, puller, store) =
-            (self.images.clone(), self.puller.clone(), self.store.clone());
-        let max_bytes = self.config.images.unpacked_bytes;
-        tokio::spawn(async move {
-            let _images = images.read().await;
-            let teller = Teller(Some(sender.clone()));
-            let dir = store.temporary();
-            let (feeder, source) = Source::new();
-            let scratch = dir.clone();
-            let collect = tokio::task::spawn_blocking(move || {
-                fs::create_dir(&scratch)?;
-                Files::collect(source, &scratch, max_bytes)
-            });
-            let ((), files) = tokio::join!(feed(archive, feeder), collect);
-            let loaded = async {
-                let files = files.expect("reading an archive does not panic");
-                let files = files.map_err(|err| err.to_string())?;
-                for found in files.images(Platforms::this())? {
-                    load_one(&puller, &store, &files, found, &teller).await?;
-                }
-                Ok::<_, String>(())
-            };
-            let loaded = loaded.await;
-            let _ = tokio::task::spawn_blocking(move || remove_tree(&dir)).await;
-            if let Err(reason) = loaded {
-                let reason = format!("invalid archive: {reason}");
-                let _ = sender.send(Err(RuntimeError::InvalidConfig(reason))).await;
-            }
-        });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(
-            receiver,
-        )))
+        Ok(self.load_images(archive))
     }
 
     async fn push(
@@ -543,97 +322,16 @@ impl Images for OciRuntime {
         image: &str,
         auth: Option<RegistryAuth>,
     ) -> Result<ProgressStream, RuntimeError> {
-        let reference = parse(image)?;
-        let archive = self.save(&[image.to_owned()]).await?;
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        let (store, puller) = (self.store.clone(), self.puller.clone());
-        // Ends when the client goes.
-        tokio::spawn(async move {
-            let teller = Teller(Some(sender.clone()));
-            let name = reference.whole();
-            let name = name
-                .rsplit_once(':')
-                .map_or(name.as_str(), |(name, _)| name);
-            let tag = reference.tag().unwrap_or("latest");
-            let dir = store.temporary();
-            let pushing = async {
-                let refers = format!("The push refers to repository [{name}]");
-                teller.say("", &refers).await;
-                let (feeder, source) = Source::new();
-                let scratch = dir.clone();
-                let collect = tokio::task::spawn_blocking(move || {
-                    fs::create_dir(&scratch)?;
-                    Files::collect(source, &scratch, u64::MAX)
-                });
-                let ((), files) = tokio::join!(feed(archive, feeder), collect);
-                let files = files.expect("reading an archive does not panic");
-                let files = files.map_err(|err| err.to_string())?;
-                let repository = puller.registries().writable(&reference, auth.as_ref());
-                let (digest, size) = push(&repository, &files, tag, &teller).await?;
-                let done = format!("{tag}: digest: {digest} size: {size}");
-                teller.say("", &done).await;
-                Ok::<_, String>(())
-            };
-            let pushed = tokio::select! {
-                () = sender.closed() => Ok(()),
-                pushed = pushing => pushed,
-            };
-            let _ = tokio::task::spawn_blocking(move || remove_tree(&dir)).await;
-            if let Err(reason) = pushed {
-                let _ = sender.send(Err(RuntimeError::InvalidConfig(reason))).await;
-            }
-        });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(
-            receiver,
-        )))
+        self.push_image(image, auth).await
     }
 
     async fn import(
         &self,
         archive: ByteStream,
-        mut config: Value,
+        config: Value,
         name: &str,
     ) -> Result<String, RuntimeError> {
-        let names = match name {
-            "" => Vec::new(),
-            name => vec![parse(name)?.whole()],
-        };
-        let (images, puller, store) =
-            (self.images.clone(), self.puller.clone(), self.store.clone());
-        let (dir, max_bytes) = (self.store.temporary(), self.config.images.unpacked_bytes);
-        // It cleans up after itself, also if the client has gone.
-        let importing = tokio::spawn(async move {
-            let (layer, place) = (dir.join("layer"), dir.join("config"));
-            let (feeder, source) = Source::new();
-            let (scratch, to) = (dir.clone(), layer.clone());
-            let keep = tokio::task::spawn_blocking(move || {
-                fs::create_dir(&scratch)?;
-                keep_layer(source, &to, max_bytes)
-            });
-            let ((), digest) = tokio::join!(feed(archive, feeder), keep);
-            let made = async {
-                let digest = digest.expect("reading an archive does not panic");
-                let digest = digest.map_err(|err| err.to_string())?;
-                config["rootfs"] = serde_json::json!({"type": "layers", "diff_ids": [digest]});
-                let config = config.to_string();
-                fs::write(&place, &config).map_err(|err| err.to_string())?;
-                let [one, two] = ["layer", "config"].map(PathBuf::from);
-                let files = Files::of([(one.clone(), layer), (two.clone(), place)]);
-                let found = Found {
-                    config: two,
-                    layers: vec![one],
-                    names,
-                };
-                let _images = images.read().await;
-                load_one(&puller, &store, &files, found, &Teller::default()).await?;
-                Ok::<_, String>(digest_of(config.as_bytes()))
-            };
-            let made = made.await;
-            let _ = tokio::task::spawn_blocking(move || remove_tree(&dir)).await;
-            made
-        });
-        let made = importing.await.expect("an import does not panic");
-        made.map_err(|reason| RuntimeError::InvalidConfig(format!("invalid archive: {reason}")))
+        self.import_image(archive, config, name).await
     }
 
     async fn login(&self, registry: &str, auth: RegistryAuth) -> Result<bool, RuntimeError> {
@@ -678,92 +376,16 @@ impl Images for OciRuntime {
         }
         let store = self.store.clone();
         let images = self.images.clone().read_owned().await;
-        Ok(super::personal::packed(move |packer| {
+        Ok(packed(move |packer| {
             let _images = images;
             crate::runtime::images::save::save(&store, &wanted, packer)
         }))
     }
 }
 
-/// Seconds since 1970 of a time as images have it; 0 if it is none.
+/// Parses an RFC 3339 time into seconds since the Unix epoch. Returns 0 if it is invalid.
 fn seconds(time: &str) -> i64 {
     time.parse::<prost_types::Timestamp>()
         .map_or(0, |time| time.seconds)
 }
 
-async fn load_one(
-    puller: &Puller,
-    store: &ImageStore,
-    files: &Files,
-    found: Found,
-    teller: &Teller,
-) -> Result<(), String> {
-    let bytes = files.read(&found.config)?;
-    let config: ImageConfig = serde_json::from_slice(&bytes)
-        .map_err(|err| format!("damaged image configuration: {err}"))?;
-    let diff_ids = config.rootfs.diff_ids;
-    if diff_ids.len() != found.layers.len() {
-        return Err(format!(
-            "invalid manifest, layers length mismatch: expected {}, got {}",
-            found.layers.len(),
-            diff_ids.len()
-        ));
-    }
-    for (diff_id, layer) in diff_ids.iter().zip(&found.layers) {
-        if store.has_layer(diff_id) {
-            continue;
-        }
-        let file = File::open(files.place(layer)?).map_err(|err| err.to_string())?;
-        let size = file.metadata().map_or(0, |meta| meta.len());
-        teller.count(short(diff_id), "Loading layer", 0, size);
-        puller.unpack(file, diff_id).await?;
-        teller.count(short(diff_id), "Loading layer", size, size);
-    }
-    let id = digest_of(&bytes);
-    let mut record = ImageRecord {
-        reference: id.clone(),
-        config: id.clone(),
-        layers: puller.stack(topmost_once(&diff_ids)).await?,
-        kept: true,
-        ..ImageRecord::default()
-    };
-    let mut names = Vec::new();
-    for name in &found.names {
-        names.push(
-            ImageRef::parse(name)
-                .map_err(|err| err.to_string())?
-                .whole(),
-        );
-    }
-    let (to, all) = (store.clone(), names.clone());
-    let kept = blocking(move || {
-        to.put_blob(&record.config, &bytes)?;
-        if all.is_empty()
-            && !to
-                .records()?
-                .values()
-                .any(|one| one.config == record.config)
-        {
-            to.put_record(&record)?;
-        }
-        for name in all {
-            record.reference = name;
-            to.put_record(&record)?;
-        }
-        Ok(())
-    });
-    kept.await.map_err(|err| err.to_string())?;
-    if names.is_empty() {
-        teller
-            .tell(Progress::Text(format!("Loaded image ID: {id}\n")))
-            .await;
-    }
-    for name in names {
-        let text = format!("Loaded image: {}\n", familiar(&name));
-        teller.tell(Progress::Text(text)).await;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests;

@@ -1,7 +1,8 @@
-//! What the containers on this node use, according to their records on disk.
+//! Finds the images, layers and host paths that containers on this node use, from their records on
+//! disk.
 //!
-//! Everything that deletes image layers or volumes asks here first. The records are there whether or not the agent runs.
-//! Blocking.
+//! All code that deletes image layers or volumes checks here first. The records exist whether or
+//! not the agent is running. Blocking.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,7 +29,8 @@ impl InUse {
     /// Reads the records of all containers in the directory `containers`.
     ///
     /// # Errors
-    /// The record of a complete container is unreadable, so it may be using anything.
+    /// Fails if the record of a complete container is unreadable, because that container could be
+    /// using anything.
     pub fn read(containers: &Path) -> io::Result<Self> {
         let mut used = Self::default();
         for entry in fs::read_dir(containers)? {
@@ -40,10 +42,10 @@ impl InUse {
                 Err(reason) if was_complete && is_complete(&dir) => {
                     let id = docker_id(&entry.file_name().to_string_lossy());
                     return Err(io::Error::other(format!(
-                        "cannot tell what container {id} uses ({reason}): remove that container first"
+                        "cannot determine which images and volumes container {id} uses ({reason}): remove that container first"
                     )));
                 }
-                // It is being created or removed.
+                // The container is being created or removed.
                 Err(_) => continue,
             };
             let volumes = shim.parts.iter().map(|(volume, _)| volume);
@@ -56,9 +58,9 @@ impl InUse {
     }
 }
 
-/// Whether the container in `dir` was created completely.
+/// Returns whether the container in `dir` was created completely.
 pub(super) fn is_complete(dir: &Path) -> bool {
-    dir.join(names::READY).exists() || dir.join(names::LAID_OUT).exists()
+    dir.join(names::READY).exists() || dir.join(names::ROOTFS_CREATED).exists()
 }
 
 #[cfg(test)]
@@ -72,7 +74,7 @@ mod tests {
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join(names::CONFIG), "").unwrap();
         assert!(InUse::read(containers.path()).unwrap().layers.is_empty());
-        fs::write(dir.join(names::LAID_OUT), "").unwrap();
+        fs::write(dir.join(names::ROOTFS_CREATED), "").unwrap();
         let error = InUse::read(containers.path()).unwrap_err().to_string();
         assert!(error.contains(&docker_id("abc")), "{error}");
     }

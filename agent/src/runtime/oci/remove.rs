@@ -1,4 +1,4 @@
-//! The end of a container: of its processes, and of its files.
+//! Removes a container: kills its processes and deletes its files.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use super::shims::{still_there, wait_for_process};
+use super::shims::{unkillable_error, wait_for_process};
 use super::{OciEngine, OciRuntime};
 use crate::owner::Owner;
 use crate::process::{everybody, kill_family};
@@ -17,7 +17,7 @@ use crate::runtime::{RuntimeError, cgroup, deletion};
 use crate::timing::SHIM_MAX;
 
 impl OciRuntime {
-    /// Ends what runs for a container, and removes what is there only while it runs.
+    /// Kills the container's processes and shim, and removes its cgroup and run directory.
     pub(super) async fn end(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let (dir, run_dir) = (self.dir(owner), self.run_dir(owner));
         self.signal(owner, libc::SIGKILL).await?;
@@ -29,7 +29,8 @@ impl OciRuntime {
             reason: err.to_string(),
         };
         let shim = self.process(owner, names::SHIM);
-        // Of a container that was never complete: nothing tells the shim to end, nor what it has started.
+        // If the container was never completely created, the shim and its children do not exit by
+        // themselves.
         if let Some(shim) = shim
             && !dir.join(names::READY).exists()
         {
@@ -44,7 +45,7 @@ impl OciRuntime {
         if let Ok(result) = tokio::time::timeout(SHIM_MAX, gone).await {
             result.map_err(failed)?;
         } else if let Some(shim) = shim {
-            // A stopped shim, if the container itself is dead.
+            // The container may be dead while its shim is suspended, so kill the shim.
             shim.kill().map_err(failed)?;
             let gone = async {
                 for process in self.init(owner).into_iter().chain([shim]) {
@@ -53,10 +54,10 @@ impl OciRuntime {
                 io::Result::Ok(())
             };
             let gone = tokio::time::timeout(SHIM_MAX, gone).await;
-            gone.unwrap_or_else(|_| Err(still_there()))
+            gone.unwrap_or_else(|_| Err(unkillable_error()))
                 .map_err(failed)?;
         } else {
-            return Err(failed(still_there()));
+            return Err(failed(unkillable_error()));
         }
         if let OciEngine::Path(program) = &self.config.oci_runtime {
             let root = self.config.run.join("engine");
@@ -71,7 +72,8 @@ impl OciRuntime {
             let delete = tokio::time::timeout(SHIM_MAX, delete).await;
             match delete.unwrap_or_else(|_| Err(late())) {
                 Ok(_) => {}
-                // Uninstalled meanwhile: its container is dead, and its files go with ours.
+                // The OCI runtime was uninstalled. The container is dead, and its state is deleted
+                // below.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => {}
                 Err(err) => {
                     return Err(RuntimeError::Failed {
@@ -90,7 +92,7 @@ impl OciRuntime {
         .await
     }
 
-    /// Kills what is left of a container and removes every trace of it. No other code deletes a container's layer.
+    /// Kills the container and deletes all its files. No other code deletes a container's layer.
     pub(super) async fn erase(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let (dir, run_dir) = (self.dir(owner), self.run_dir(owner));
         if !dir.exists() && !run_dir.exists() {
@@ -105,11 +107,12 @@ impl OciRuntime {
         let (store, target) = (self.store.clone(), doomed.clone());
         blocking(move || {
             if let Ok(shim) = record::load(&dir)
-                && let Err(err) = store.used_until_now(&shim.image_config)
+                && let Err(err) = store.touch_image(&shim.image_config)
             {
-                tracing::warn!(%err, "an image may be dropped early");
+                tracing::warn!(%err, "cannot update the image's last-use time; it may be garbage-collected early");
             }
-            // Gone at once under its name, whatever happens during the removal.
+            // Rename first, so that the container disappears atomically even if the deletion is
+            // interrupted.
             match fs::rename(&dir, &target) {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Ok(())),
                 renamed => Ok(renamed),

@@ -1,4 +1,4 @@
-//! Conversations with shims, and signals to containers.
+//! The agent's client for shims: sends commands and signals, and waits for containers to exit.
 
 use std::fs;
 use std::io;
@@ -12,13 +12,13 @@ use tokio::net::UnixStream;
 use super::{OciRuntime, UNKNOWN_EXIT, never_started};
 use crate::owner::Owner;
 use crate::process::Process;
-use crate::runtime::listens::{Reception, reception};
+use crate::runtime::signal_readiness::{SignalEffect, signal_effect};
 use crate::runtime::shim::record::{names, read_exit, write_exit};
 use crate::runtime::{Exit, RuntimeError};
 use crate::timing::{LISTENS_RETRY, LISTENS_RETRY_MAX, SHIM_MAX};
 
 impl OciRuntime {
-    /// The container's first process while it is alive.
+    /// Returns the container's init process if it is alive.
     pub(super) fn init(&self, owner: &Owner) -> Option<Process> {
         self.process(owner, names::INIT)
     }
@@ -34,14 +34,14 @@ impl OciRuntime {
         UnixStream::connect(self.run_dir(owner).join(names::SOCKET)).await
     }
 
-    /// Sends one command to the shim. `Ok(None)` if there is no shim any more.
+    /// Sends one command to the shim. Returns `Ok(None)` if the shim has exited.
     pub(super) async fn command(
         &self,
         owner: &Owner,
         line: &str,
     ) -> Result<Option<String>, RuntimeError> {
         let failed = |reason: String| RuntimeError::Failed {
-            step: "talk to shim",
+            step: "send command to shim",
             reason,
         };
         let Ok(mut stream) = self.connect(owner).await else {
@@ -49,36 +49,36 @@ impl OciRuntime {
         };
         let exchange = async {
             stream.write_all(format!("{line}\n").as_bytes()).await?;
-            let mut answer = Vec::new();
+            let mut response = Vec::new();
             let mut byte = [0; 256];
-            while !answer.ends_with(b"\n") {
+            while !response.ends_with(b"\n") {
                 match stream.read(&mut byte).await? {
                     0 => break,
-                    n => answer.extend_from_slice(&byte[..n]),
+                    n => response.extend_from_slice(&byte[..n]),
                 }
-                if answer.len() > 64 << 10 {
+                if response.len() > 64 << 10 {
                     break;
                 }
             }
-            io::Result::Ok(answer)
+            io::Result::Ok(response)
         };
-        let answer = match tokio::time::timeout(SHIM_MAX, exchange).await {
-            Ok(Ok(answer)) if answer.is_empty() => return Ok(None),
-            Ok(Ok(answer)) => String::from_utf8_lossy(&answer).trim().to_owned(),
+        let response = match tokio::time::timeout(SHIM_MAX, exchange).await {
+            Ok(Ok(response)) if response.is_empty() => return Ok(None),
+            Ok(Ok(response)) => String::from_utf8_lossy(&response).trim().to_owned(),
             Ok(Err(_)) => return Ok(None),
-            Err(_) => return Err(failed("no answer; is it stopped?".into())),
+            Err(_) => return Err(failed("timed out; the shim may be suspended".into())),
         };
-        match answer.split_once(' ').unwrap_or((&answer, "")) {
+        match response.split_once(' ').unwrap_or((&response, "")) {
             ("ok", rest) => Ok(Some(rest.to_owned())),
             (_, reason) => Err(failed(reason.to_owned())),
         }
     }
 
-    /// Sends a signal to the container's first process; gone already is fine.
+    /// Sends a signal to the container's init process. Succeeds if the process has already exited.
     pub(super) async fn signal(&self, owner: &Owner, signal: i32) -> Result<(), RuntimeError> {
         match self.command(owner, &format!("signal {signal}")).await {
             Ok(Some(_)) => return Ok(()),
-            // Not even answering: KILL must work all the same.
+            // SIGKILL must work even if the shim is unresponsive.
             Err(err) if signal != libc::SIGKILL => return Err(err),
             Ok(None) | Err(_) => {}
         }
@@ -93,19 +93,19 @@ impl OciRuntime {
         })
     }
 
-    /// Returns when a signal to the container's first process would have its effect: one that is told to
-    /// stop while it is still starting would never hear of it. Returns at once if there is no such process.
-    /// One that catches the signal but seems to be starting is waited for as long as `patience` lasts.
-    pub(super) async fn until_it_listens(&self, owner: &Owner, signal: i32, patience: Duration) {
+    /// Waits until the container's init process is ready to handle `signal`, because a process that
+    /// is still starting could miss it. Returns immediately if there is no such process. Waits at
+    /// most `timeout` for a process that has a handler but appears to be still starting.
+    pub(super) async fn wait_until_signal_ready(&self, owner: &Owner, signal: i32, timeout: Duration) {
         let (mut wait, mut early) = (LISTENS_RETRY, None);
-        // None of this can be watched for.
+        // The kernel offers no notification for this, so poll.
         while let Some(init) = self.init(owner) {
-            match reception(init.pid, signal) {
-                Reception::Heard => return,
-                Reception::Dropped => {}
-                Reception::Early => {
+            match signal_effect(init.pid, signal) {
+                SignalEffect::Handled => return,
+                SignalEffect::Dropped => {}
+                SignalEffect::Early => {
                     let since = early.get_or_insert_with(tokio::time::Instant::now);
-                    if since.elapsed() >= patience {
+                    if since.elapsed() >= timeout {
                         return;
                     }
                 }
@@ -115,7 +115,7 @@ impl OciRuntime {
         }
     }
 
-    /// Returns when the container has ended and that is on record.
+    /// Waits until the container has exited and its exit status is recorded.
     pub(super) async fn ended(&self, owner: &Owner, dir: &Path) -> Result<Exit, RuntimeError> {
         let failed = |err: io::Error| RuntimeError::Failed {
             step: "wait for container",
@@ -124,12 +124,12 @@ impl OciRuntime {
         if let Some(exit) = read_exit(dir) {
             return Ok(exit);
         }
-        // The stream ends with the shim, after it has written down how the container ended.
+        // The shim closes the socket when it exits, after recording the exit status.
         if let Ok(mut stream) = self.connect(owner).await {
             let mut buffer = [0; 64];
             while stream.read(&mut buffer).await.is_ok_and(|n| n > 0) {}
         }
-        // A shim that turned us away (too many wait already), or one that was killed.
+        // The shim may have refused the connection (too many clients) or been killed.
         for file in [names::SHIM, names::INIT] {
             if let Some(process) = self.process(owner, file) {
                 wait_for_process(process).await.map_err(failed)?;
@@ -151,14 +151,14 @@ impl OciRuntime {
     }
 }
 
-/// Of a process that was killed a while ago.
-pub(super) fn still_there() -> io::Error {
+/// Returns the error for a process that has not exited long after SIGKILL.
+pub(super) fn unkillable_error() -> io::Error {
     io::Error::other(
-        "a process does not end although it was killed: it waits for a disk or a network file system that does not answer",
+        "a process did not exit after SIGKILL: it is probably blocked on an unresponsive disk or network file system",
     )
 }
 
-/// Returns when the process has ended.
+/// Waits for the process to exit.
 pub(super) async fn wait_for_process(process: Process) -> io::Result<()> {
     let Some(handle) = process.open()? else {
         return Ok(());

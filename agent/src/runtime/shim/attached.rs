@@ -1,9 +1,12 @@
-//! Who has joined the streams of a container's first process, and that process's input.
+//! The shim's side of `attach`: the attached clients, and the standard input of the container's
+//! init process.
 //!
-//! Both sides send the frames of `exec.rs`. To the shim: `i` input, `c` the end of the input, `r` the terminal's new size
-//! (rows and columns, 2 bytes each). From the shim: `o` output, `e` errors, `x` the exit code (4 bytes).
-//! The agent takes what it is sent at once, whatever its client does. One that takes nothing for [`PATIENCE`] is stopped,
-//! and is left behind.
+//! Both sides use the frame format of `exec.rs`. Frames to the shim: `i` input, `c` end of input,
+//! `r` new terminal size (rows and columns, 2 bytes each). Frames from the shim: `o` standard
+//! output, `e` standard error, `x` exit code (4 bytes).
+//!
+//! The agent reads promptly regardless of its client. A connection that reads nothing for
+//! [`STALL_TIMEOUT`] is assumed to belong to a suspended agent and is dropped.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -16,30 +19,30 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use super::exec::{frame, take_frame};
 use super::stdio;
 
-/// Output that may wait for one agent. With more, the container waits.
+/// Maximum bytes of output queued for one client. Beyond this, the container blocks.
 const WAITING_MAX: usize = 1 << 20;
-/// For an agent that takes nothing while the container waits for it.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a client that reads nothing may block the container before it is dropped.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Somebody who has joined.
-pub(crate) struct Member {
+/// One attached client.
+pub(crate) struct AttachedClient {
     stream: UnixStream,
-    /// Whether its input is the container's.
+    /// Whether this client's input is forwarded to the container.
     stdin: bool,
     received: Vec<u8>,
     waiting: Vec<u8>,
-    /// When it has taken something last.
-    took: Instant,
+    /// The last time that the client accepted output.
+    last_progress: Instant,
     gone: bool,
 }
 
-impl Member {
+impl AttachedClient {
     fn flush(&mut self) {
         while !self.waiting.is_empty() && !self.gone {
             match self.stream.write(&self.waiting) {
                 Ok(n) if n > 0 => {
                     self.waiting.drain(..n);
-                    self.took = Instant::now();
+                    self.last_progress = Instant::now();
                 }
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => return,
@@ -49,19 +52,19 @@ impl Member {
     }
 }
 
-/// All who have joined.
+/// All attached clients of a container.
 #[derive(Default)]
-pub(crate) struct Members(Vec<Member>);
+pub(crate) struct AttachedClients(Vec<AttachedClient>);
 
-impl Members {
-    /// `received`: what it has said already.
+impl AttachedClients {
+    /// Adds a client. `received` holds bytes already read from its socket.
     pub fn add(&mut self, stream: UnixStream, stdin: bool, received: Vec<u8>) {
-        self.0.push(Member {
+        self.0.push(AttachedClient {
             stream,
             stdin,
             received,
             waiting: Vec::new(),
-            took: Instant::now(),
+            last_progress: Instant::now(),
             gone: false,
         });
     }
@@ -70,93 +73,97 @@ impl Members {
         self.0.len()
     }
 
-    /// What to wait for. Their input has to wait while the container does not take it.
+    /// Returns a poll entry for each client. While `input_waits`, the container's input is blocked
+    /// and clients are not read.
     pub fn polled(&self, input_waits: bool) -> impl Iterator<Item = PollFd<'_>> {
-        self.0.iter().map(move |member| {
+        self.0.iter().map(move |client| {
             let mut events = PollFlags::empty();
             events.set(PollFlags::POLLIN, !input_waits);
-            events.set(PollFlags::POLLOUT, !member.waiting.is_empty());
-            PollFd::new(member.stream.as_fd(), events)
+            events.set(PollFlags::POLLOUT, !client.waiting.is_empty());
+            PollFd::new(client.stream.as_fd(), events)
         })
     }
 
-    /// Sends all of them a piece of output.
+    /// Sends a chunk of output to all clients.
     pub fn send(&mut self, kind: u8, data: &[u8]) {
         if self.0.is_empty() {
             return;
         }
         let frame = frame(kind, data);
-        for member in &mut self.0 {
-            if member.waiting.is_empty() {
-                member.took = Instant::now();
+        for client in &mut self.0 {
+            if client.waiting.is_empty() {
+                client.last_progress = Instant::now();
             }
-            member.waiting.extend_from_slice(&frame);
-            member.flush();
+            client.waiting.extend_from_slice(&frame);
+            client.flush();
         }
     }
 
-    /// How long the container has to wait for one who is behind, at most; `None` if for nobody.
-    pub fn hold_up(&mut self) -> Option<Duration> {
+    /// Returns the longest time that the container may still have to wait for a lagging client, or
+    /// `None` if no client lags. Marks clients that have timed out as disconnected.
+    pub fn backpressure(&mut self) -> Option<Duration> {
         let mut longest = None;
-        for member in &mut self.0 {
-            if member.waiting.len() < WAITING_MAX || member.gone {
+        for client in &mut self.0 {
+            if client.waiting.len() < WAITING_MAX || client.gone {
                 continue;
             }
-            let left = PATIENCE.saturating_sub(member.took.elapsed());
+            let left = STALL_TIMEOUT.saturating_sub(client.last_progress.elapsed());
             match left.is_zero() {
-                true => member.gone = true,
+                true => client.gone = true,
                 false => longest = longest.max(Some(left)),
             }
         }
         longest
     }
 
-    /// Something has happened at this one.
+    /// Handles a poll event for the client at `index`.
     pub fn serve(&mut self, index: usize, input: &mut Option<Input>) {
-        let member = &mut self.0[index];
-        member.flush();
+        let client = &mut self.0[index];
+        client.flush();
         let mut buffer = [0; 16 << 10];
         loop {
-            match member.stream.read(&mut buffer) {
+            match client.stream.read(&mut buffer) {
                 Ok(0) => {
-                    member.gone = true;
+                    client.gone = true;
                     break;
                 }
-                Ok(n) => member.received.extend_from_slice(&buffer[..n]),
+                Ok(n) => client.received.extend_from_slice(&buffer[..n]),
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => {
-                    member.gone = true;
+                    client.gone = true;
                     break;
                 }
             }
-            member.obey(input);
-            if !member.gone && input.as_ref().is_some_and(Input::waits) {
+            client.handle_frames(input);
+            if !client.gone && input.as_ref().is_some_and(Input::waits) {
                 break;
             }
         }
-        member.obey(input);
+        client.handle_frames(input);
     }
 
-    /// Lets go of those who have gone. With the first that gave input, the container's may end.
-    pub fn part(&mut self, input: &mut Option<Input>) {
-        self.0.retain(|member| {
-            if member.gone
-                && member.stdin
+    /// Removes disconnected clients. With `stdin_once`, the first client with input to disconnect
+    /// closes the container's input.
+    pub fn remove_disconnected(&mut self, input: &mut Option<Input>) {
+        self.0.retain(|client| {
+            if client.gone
+                && client.stdin
                 && let Some(input) = input
             {
                 input.end();
             }
-            !member.gone
+            !client.gone
         });
     }
 
-    /// Tells them how the container has ended, and returns when they have it.
+    /// Sends the exit code, and waits until every client has received it, disconnected or timed
+    /// out.
     pub fn finish(&mut self, code: i32) {
         self.send(b'x', &code.to_be_bytes());
         loop {
-            self.0.retain(|member| {
-                !member.gone && !member.waiting.is_empty() && member.took.elapsed() < PATIENCE
+            self.0.retain(|client| {
+                !client.gone && !client.waiting.is_empty() && client.last_progress.elapsed() < STALL_TIMEOUT
             });
             if self.0.is_empty() {
                 return;
@@ -164,16 +171,16 @@ impl Members {
             let flags = PollFlags::POLLOUT;
             let fds = self.0.iter();
             let mut fds: Vec<_> = fds
-                .map(|member| PollFd::new(member.stream.as_fd(), flags))
+                .map(|client| PollFd::new(client.stream.as_fd(), flags))
                 .collect();
             let _ = poll(&mut fds, PollTimeout::from(100_u8));
-            self.0.iter_mut().for_each(Member::flush);
+            self.0.iter_mut().for_each(AttachedClient::flush);
         }
     }
 }
 
-impl Member {
-    fn obey(&mut self, input: &mut Option<Input>) {
+impl AttachedClient {
+    fn handle_frames(&mut self, input: &mut Option<Input>) {
         loop {
             let (kind, data) = match take_frame(&mut self.received) {
                 Ok(Some(frame)) => frame,
@@ -198,22 +205,22 @@ impl Member {
     }
 }
 
-/// The input of a container's first process.
+/// The standard input of a container's init process.
 pub(crate) struct Input {
     file: File,
-    /// Not taken yet.
+    /// Bytes not yet written to the process.
     waiting: Vec<u8>,
-    /// It is a terminal, which has no end.
+    /// Whether the input is a terminal, which is never closed.
     terminal: bool,
-    /// Whoever is the first to go ends it.
+    /// Whether the first client to send EOF or disconnect closes the input.
     once: bool,
-    /// Nobody may write to it: it is only a terminal to be resized.
+    /// Whether input is disabled, so that the terminal can only be resized.
     closed: bool,
     ends: bool,
 }
 
 impl Input {
-    /// Its writing end, which does not block.
+    /// Wraps `file`, the non-blocking write end of the input.
     pub fn new(file: File, terminal: bool, open: bool, once: bool) -> Self {
         Self {
             file,
@@ -247,14 +254,15 @@ impl Input {
         stdio::resize(&self.file, rows, columns);
     }
 
-    /// Gives the process what it takes. `false` once there will be no more.
+    /// Writes as much pending input as the process accepts. Returns `false` once the input should
+    /// be closed.
     pub fn flush(&mut self) -> bool {
         while !self.waiting.is_empty() {
             match self.file.write(&self.waiting) {
                 Ok(n) if n > 0 => drop(self.waiting.drain(..n)),
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => return true,
-                // The process has closed it.
+                // The process has closed its input.
                 _ => {
                     self.waiting.clear();
                     return self.terminal;
@@ -283,33 +291,33 @@ mod tests {
     }
 
     #[test]
-    fn all_get_the_output_and_all_may_write() {
-        let (mut members, (mut input, mut stdin)) = (Members::default(), input(true));
+    fn all_clients_get_output_and_those_with_stdin_can_write() {
+        let (mut attached, (mut input, mut stdin)) = (AttachedClients::default(), input(true));
         let ends: Vec<UnixStream> = [true, true, false]
             .into_iter()
             .map(|stdin| {
                 let (ours, theirs) = pair();
-                members.add(ours, stdin, Vec::new());
+                attached.add(ours, stdin, Vec::new());
                 theirs
             })
             .collect();
-        members.send(b'o', b"hello");
+        attached.send(b'o', b"hello");
         for mut end in &ends {
-            let mut said = [0; 10];
-            end.read_exact(&mut said).unwrap();
-            assert_eq!(said.to_vec(), frame(b'o', b"hello"));
+            let mut output = [0; 10];
+            end.read_exact(&mut output).unwrap();
+            assert_eq!(output.to_vec(), frame(b'o', b"hello"));
         }
         for (index, mut end) in ends.iter().enumerate() {
             end.write_all(&frame(b'i', &[b'0' + index as u8])).unwrap();
-            members.serve(index, &mut input);
+            attached.serve(index, &mut input);
             assert!(input.as_mut().unwrap().flush());
         }
         drop(ends);
         for index in 0..3 {
-            members.serve(index, &mut input);
+            attached.serve(index, &mut input);
         }
-        members.part(&mut input);
-        assert_eq!(members.count(), 0);
+        attached.remove_disconnected(&mut input);
+        assert_eq!(attached.count(), 0);
         assert!(!input.as_mut().unwrap().flush());
         drop(input);
         let mut text = String::new();
@@ -318,29 +326,29 @@ mod tests {
     }
 
     #[test]
-    fn input_stays_open_for_the_next_unless_it_is_for_one() {
-        let (mut members, (mut input, _stdin)) = (Members::default(), input(false));
+    fn input_stays_open_without_stdin_once() {
+        let (mut attached, (mut input, _stdin)) = (AttachedClients::default(), input(false));
         let (ours, mut theirs) = pair();
-        members.add(ours, true, Vec::new());
+        attached.add(ours, true, Vec::new());
         theirs.write_all(&frame(b'c', b"")).unwrap();
         drop(theirs);
-        members.serve(0, &mut input);
-        members.part(&mut input);
+        attached.serve(0, &mut input);
+        attached.remove_disconnected(&mut input);
         assert!(input.as_mut().unwrap().flush());
     }
 
     #[test]
-    fn one_who_takes_nothing_is_left_behind() {
-        let mut members = Members::default();
+    fn a_stalled_client_is_dropped() {
+        let mut attached = AttachedClients::default();
         let (ours, _theirs) = pair();
-        members.add(ours, false, Vec::new());
+        attached.add(ours, false, Vec::new());
         let piece = vec![b'x'; 64 << 10];
-        while members.hold_up().is_none() {
-            members.send(b'o', &piece);
+        while attached.backpressure().is_none() {
+            attached.send(b'o', &piece);
         }
-        members.0[0].took -= PATIENCE;
-        assert_eq!(members.hold_up(), None);
-        members.part(&mut None);
-        assert_eq!(members.count(), 0);
+        attached.0[0].last_progress -= STALL_TIMEOUT;
+        assert_eq!(attached.backpressure(), None);
+        attached.remove_disconnected(&mut None);
+        assert_eq!(attached.count(), 0);
     }
 }

@@ -1,8 +1,9 @@
-//! Keeps libcontainer out of a directory that the user has bound at `/dev`.
+//! Prevents libcontainer from modifying a host directory that the user bind-mounts at `/dev`.
 //!
-//! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which would change the host's
-//! directory. So it is given the default tmpfs to work in, with the user's mounts at [`STAGING`], and these are put over
-//! `/dev` when it is done. `runc` and `crun` handle this case themselves.
+//! libcontainer always creates device nodes and links in `/dev` and replaces `/dev/ptmx`, which
+//! would change the host's directory. It is therefore given the default tmpfs, with the user's
+//! mounts at [`STAGING`], and those are mounted over `/dev` afterwards. `runc` and `crun` handle
+//! this case themselves.
 
 use std::path::Path;
 
@@ -13,10 +14,11 @@ use serde_json::{Value, json};
 use crate::runtime::spec::mounts::default_at;
 
 const DEV: &str = "/dev";
-/// Where the user's `/dev` is mounted until [`reveal`].
+/// The temporary mount point of the user's `/dev` until [`reveal`].
 const STAGING: &str = "/dev/.bound";
 
-/// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime configuration.
+/// Redirects a bind mount at `/dev`, and the mounts inside it, to [`STAGING`] in an OCI runtime
+/// configuration.
 pub(crate) fn stage(spec: &mut Value) {
     let Some(mounts) = spec["mounts"].as_array_mut() else {
         return;

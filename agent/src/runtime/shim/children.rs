@@ -1,4 +1,4 @@
-//! Child processes of a program with one thread.
+//! Forking and reaping of child processes in a single-threaded shim.
 
 use std::fs::File;
 
@@ -9,8 +9,9 @@ use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
-/// Orphans come to us, SIGCHLD comes as an event, other signals do not end us.
-/// What is made from now on, also by the container, has the usual modes whatever swarmd was started with.
+/// Makes this process a child subreaper, blocks termination signals, and returns a signalfd for
+/// SIGCHLD. Also resets the umask to 022, so that neither the shim nor the container inherits
+/// swarmd's.
 pub(crate) fn become_reaper() -> Result<SignalFd, String> {
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
     let failed = |err: nix::Error| format!("set up signals: {err}");
@@ -30,13 +31,13 @@ pub(crate) fn become_reaper() -> Result<SignalFd, String> {
     SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC).map_err(failed)
 }
 
-/// Runs `work` in a forked child, so that its memory is gone afterwards.
+/// Runs `work` in a forked child, so that the memory it allocates is released afterwards.
 pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
     use std::io::{Read, Write};
     let failed = |what: &str, err: nix::Error| format!("{what}: {err}");
     let (read, write) =
         nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC | nix::fcntl::OFlag::O_NONBLOCK)
-            .map_err(|err| failed("make pipe", err))?;
+            .map_err(|err| failed("create pipe", err))?;
     // SAFETY: the caller is single-threaded.
     match unsafe { fork() }.map_err(|err| failed("fork", err))? {
         ForkResult::Child => {
@@ -62,7 +63,7 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
                 return Ok(());
             }
             let mut reason = Vec::new();
-            // The container's first process may still hold the other end: read what is there.
+            // The container's init process may still hold the write end, so read without blocking.
             let _ = File::from(read).read_to_end(&mut reason);
             match reason.is_empty() {
                 true => Err(format!("{status:?}")),
@@ -72,14 +73,14 @@ pub(crate) fn in_child(work: impl FnOnce() -> Result<(), String>) -> Result<(), 
     }
 }
 
-/// Ends the process without running anything that belongs to the parent it was forked from.
+/// Exits immediately, without running exit handlers inherited from the parent.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: always sound.
     unsafe { libc::_exit(code) }
 }
 
-/// A child that has ended and its exit code; `None` if there is none, or none now. Not by nix's `waitpid`, which does
-/// not know real-time signals and loses whom they have ended.
+/// Reaps one child and returns its PID and exit code, or `None` if there is none to reap. Avoids
+/// nix's `waitpid`, which loses the PID of a child killed by a real-time signal.
 pub(crate) fn reap(options: WaitPidFlag) -> Option<(i32, i32)> {
     let mut status = 0;
     loop {

@@ -1,9 +1,9 @@
-//! Makes, starts and enters containers: by libcontainer, or by a program like `runc`.
+//! Creates, starts and enters containers, using libcontainer or an external OCI runtime such as
+//! `runc`.
 //!
-//! libcontainer forks and clones, so everything here runs in single-threaded
-//! processes only (the shims). Adds to libcontainer: seccomp filters that are
-//! compiled once, also for processes that enter a container, Docker's exit codes,
-//! and a small init.
+//! libcontainer forks and clones, so this code runs only in single-threaded processes (the shims).
+//! On top of libcontainer it adds cached seccomp filters, also for `exec` processes, Docker's exit
+//! codes, and a minimal init.
 
 use std::ffi::CString;
 use std::fs::{self};
@@ -26,9 +26,9 @@ use swarm_proto::errors::chain;
 
 use super::bound_dev;
 use super::children::{exit_now, reap};
-use super::entry::{self, Aside, Entry};
+use super::entry::{self, DeferredSetup, Entry};
 use super::record::{ShimConfig, names};
-use super::reports::{self, Reports};
+use super::error_reports::{self, Reports};
 use super::stdio::resize;
 use crate::runtime::spec::capabilities::capabilities;
 use crate::runtime::spec::host;
@@ -36,7 +36,8 @@ use crate::runtime::spec::seccomp::{Filter, UNCONFINED};
 use crate::runtime::spec::user::Credentials;
 use crate::runtime::tree::remove_tree;
 
-/// The three streams of a process without terminal, or the socket that gets the terminal.
+/// The standard streams of a process: three pipes, or the console socket that receives its
+/// terminal.
 pub(crate) enum Stdio3 {
     Pipes {
         stdin: OwnedFd,
@@ -46,7 +47,7 @@ pub(crate) enum Stdio3 {
     Console(PathBuf),
 }
 
-/// Makes the container up to its first instruction; its PID is in `pid_file`.
+/// Creates the container without starting its program, and writes its PID to `pid_file`.
 pub(crate) fn create(
     config: &ShimConfig,
     dir: &Path,
@@ -83,7 +84,7 @@ pub(crate) fn create(
         .map_err(|err| reports.explain(&chain(&err)))
 }
 
-/// Lets the first instruction run.
+/// Starts the program of a created container.
 pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
     if let Some(program) = &config.engine {
         let mut command = engine_command(program, config);
@@ -98,9 +99,9 @@ pub(crate) fn start(config: &ShimConfig) -> Result<(), String> {
     container.start().map_err(|err| chain(&err))
 }
 
-/// Starts a process inside a running container. `process` is an OCI process for `identity`, made
-/// from that in the runtime configuration in `dir`. `scratch` is a name for a short-lived file. One that is `privileged` keeps
-/// its capabilities and may make all system calls.
+/// Starts a process inside a running container and returns its PID. `process` is an OCI process
+/// derived from the spec in `dir`, and runs as `identity`. `scratch` is a path for a temporary
+/// file. A `privileged` process keeps its capabilities and has no seccomp filter.
 pub(crate) fn enter(
     config: &ShimConfig,
     dir: &Path,
@@ -124,7 +125,7 @@ pub(crate) fn enter(
         let cwd = process["cwd"].as_str().unwrap_or("/").into();
         process["cwd"] = json!("/");
         let own = LinuxCapabilities::deserialize(&process["capabilities"]);
-        widen(&mut process)?;
+        add_setup_capabilities(&mut process)?;
         write_json(scratch, &process)?;
         let (mut entry, _) = entry(config, dir, identity.clone(), Some(cwd))?;
         if privileged {
@@ -132,7 +133,8 @@ pub(crate) fn enter(
             entry.capabilities = own.map_err(|err| format!("capabilities: {err}"))?;
         }
         let reports = Reports::collect()?;
-        // libcontainer leaves sockets beside the state that it reads: it gets a copy of its own.
+        // libcontainer leaves sockets beside the state file that it reads, so give it a temporary
+        // copy.
         let root = scratch.with_extension("engine");
         let state = |root: &Path| root.join(&config.id).join("state.json");
         let copied = fs::create_dir_all(root.join(&config.id))
@@ -206,9 +208,8 @@ fn engine_command(program: &Path, config: &ShimConfig) -> Command {
     command
 }
 
-/// Hides the unified cgroup hierarchy from an engine, on a host that has it beside the old ones: crun refuses
-/// to work there ("cgroups in hybrid mode not supported"), and containers are in the old ones then. For the
-/// mount namespace of a shim.
+/// Unmounts the cgroup v2 hierarchy in the shim's mount namespace on a hybrid host. Containers use
+/// v1 there, and crun otherwise fails with "cgroups in hybrid mode not supported".
 pub(crate) fn hide_hybrid_cgroups() -> Result<(), String> {
     use nix::mount::{MntFlags, umount2};
     use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -251,12 +252,12 @@ fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
         .status()
         .map_err(|err| format!("{:?}: {err}", command.get_program()))?;
     let log = engine_log(config);
-    let said = fs::read_to_string(&log).unwrap_or_default();
+    let output = fs::read_to_string(&log).unwrap_or_default();
     let _ = fs::remove_file(&log);
     if status.success() {
         return Ok(());
     }
-    let last = said
+    let last = output
         .lines()
         .rfind(|line| !line.trim().is_empty())
         .unwrap_or("no reason given");
@@ -266,12 +267,14 @@ fn run(command: &mut Command, config: &ShimConfig) -> Result<(), String> {
     ))
 }
 
-/// Programs expect no blocked and no ignored signals, whatever swarmd was started with.
+/// Resets all signal actions and the signal mask, so that programs do not inherit swarmd's.
 fn reset_signals() {
-    // The kernel's own structure: libraries hide two of the signals. Without a handler all of it is zero.
+    // Use the raw syscall, because libc hides two of the signals. An all-zero struct selects the
+    // default action.
     let default = [0u64; 8];
     for signal in 1..=64 {
-        // SAFETY: the default action runs no code of ours. KILL and STOP refuse; fine.
+        // SAFETY: the default action runs none of our code. The call fails harmlessly for SIGKILL
+        // and SIGSTOP.
         unsafe {
             let none = std::ptr::null_mut::<u64>();
             libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), none, 8);
@@ -280,20 +283,20 @@ fn reset_signals() {
     let _ = nix::sys::signal::sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None);
 }
 
-/// Takes out of a runtime configuration for libcontainer what [`Entry`] does instead: it knows the way for
-/// processes that enter later too, says what fails, and has the seccomp filter compiled once.
-/// Without a filter all system calls are allowed.
-pub(crate) fn set_aside(spec: &mut Value) -> Result<(Option<Filter>, Aside), String> {
+/// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer. `Entry`
+/// also covers `exec` processes, gives better errors, and uses a cached seccomp filter. A filter of
+/// `None` allows all system calls.
+pub(crate) fn take_deferred_setup(spec: &mut Value) -> Result<(Option<Filter>, DeferredSetup), String> {
     let bad = |err: serde_json::Error| format!("runtime configuration: {err}");
     let filter = serde_json::from_value(spec["linux"]["seccomp"].take()).map_err(bad)?;
     let process = &mut spec["process"];
     let kept = LinuxCapabilities::deserialize(&process["capabilities"]).map_err(bad)?;
-    widen(process)?;
+    add_setup_capabilities(process)?;
     let dir = process["cwd"].take();
     process["cwd"] = json!("/");
     let read_only = spec["root"]["readonly"].take() == json!(true);
     spec["root"]["readonly"] = json!(false);
-    let aside = Aside {
+    let aside = DeferredSetup {
         capabilities: kept,
         dir: dir.as_str().unwrap_or("/").into(),
         read_only,
@@ -301,7 +304,8 @@ pub(crate) fn set_aside(spec: &mut Value) -> Result<(Option<Filter>, Aside), Str
     Ok((filter, aside))
 }
 
-/// What [`Entry`] needs on the way in, and the container's program does not get by it.
+/// Capabilities that [`Entry`] needs during setup. They are dropped before the container's program
+/// runs, unless the container has them anyway.
 const NEEDED: [&str; 7] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -312,15 +316,15 @@ const NEEDED: [&str; 7] = [
     "CAP_SYS_ADMIN",
 ];
 
-/// All capabilities that this process has, as those of a process in an OCI runtime configuration.
+/// Returns all capabilities of this process, in the format of an OCI spec's `process.capabilities`.
 pub(crate) fn all_capabilities() -> Result<Value, String> {
     let all = capabilities(&["ALL".to_owned()], &[], host::capabilities()?);
     let all: Vec<&str> = all.map_err(|err| err.to_string())?.into_iter().collect();
     Ok(json!({ "bounding": all, "effective": all, "permitted": all }))
 }
 
-/// Adds them to a process of an OCI runtime configuration.
-fn widen(process: &mut Value) -> Result<(), String> {
+/// Adds the [`NEEDED`] capabilities to an OCI process.
+fn add_setup_capabilities(process: &mut Value) -> Result<(), String> {
     for set in ["bounding", "effective", "permitted"] {
         let names = process["capabilities"][set].as_array_mut();
         let names = names.ok_or("no capabilities")?;
@@ -333,15 +337,16 @@ fn widen(process: &mut Value) -> Result<(), String> {
     Ok(())
 }
 
-/// The way into the container for a process that becomes `identity` in `dir`, or in the container's own directory.
+/// Builds the [`Entry`] for a process that runs as `identity` in `dir`, or in the container's
+/// working directory if `dir` is `None`.
 fn entry(
     config: &ShimConfig,
     container: &Path,
     identity: Credentials,
     dir: Option<PathBuf>,
-) -> Result<(Entry, Aside), String> {
+) -> Result<(Entry, DeferredSetup), String> {
     let aside = config.aside.clone();
-    let aside = aside.ok_or("an earlier version of swarmd has made it")?;
+    let aside = aside.ok_or("the container was created by an earlier version of swarmd and its record is incomplete: recreate the container")?;
     let path = container.join(names::FILTER);
     let filter = fs::read(&path).map_err(|err| format!("read {}: {err}", path.display()))?;
     let entry = Entry {
@@ -353,23 +358,25 @@ fn entry(
     Ok((entry, aside))
 }
 
-/// The last step of libcontainer's processes: becomes the container's program.
+/// The libcontainer executor: finishes the setup and executes the container's program.
 #[derive(Clone)]
 struct Launcher {
-    /// Stay as process 1 and run the program as a child.
+    /// Whether to stay as PID 1 and run the program as a child (`--init`).
     small_init: bool,
     entry: Entry,
-    /// It is the container's first process, in a root file system that is read-only or not.
+    /// For the init process, whether the root file system is read-only; `None` for an `exec`
+    /// process.
     first: Option<bool>,
 }
 
 impl Launcher {
-    /// Up to the program of the container's first process, where a failure still is one to make the container.
+    /// Sets up the init process just before its program runs, while a failure can still be reported
+    /// as a failure to create the container.
     fn prepare(&self, spec: &Spec, read_only: bool) -> Result<(), String> {
         let mut entered = self.entry.enter_dir(true);
         entry::finish_mounts(spec, read_only)?;
         if bound_dev::reveal(spec)? {
-            // The working directory may be inside it.
+            // The working directory may be inside `/dev`.
             entered = self.entry.enter_dir(true);
         }
         let process = spec.process().as_ref();
@@ -382,7 +389,7 @@ impl Launcher {
             .and_then(|env| env.iter().find_map(|entry| entry.strip_prefix("PATH=")))
             .unwrap_or_default();
         if entered.is_ok() && find_program(name, path).is_none() {
-            // Docker's clients take their exit code from these words.
+            // Docker clients derive their exit code from this wording.
             return Err(match Path::new(name).metadata() {
                 Ok(meta) if name.contains('/') && meta.is_dir() => {
                     format!("exec: {name:?}: is a directory")
@@ -395,7 +402,7 @@ impl Launcher {
     }
 }
 
-/// The program of this name, from the current directory.
+/// Finds an executable in `path`, or relative to the current directory if `name` contains a slash.
 fn find_program(name: &str, path: &str) -> Option<PathBuf> {
     let is_program = |path: &PathBuf| {
         use std::os::unix::fs::PermissionsExt;
@@ -414,11 +421,11 @@ fn find_program(name: &str, path: &str) -> Option<PathBuf> {
 impl Executor for Launcher {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let Some(read_only) = self.first else {
-            // The client gets exit code 126.
+            // For `exec`, failures are reported later as exit code 126.
             return Ok(());
         };
         self.prepare(spec, read_only).map_err(|reason| {
-            reports::report(&reason);
+            error_reports::report(&reason);
             ExecutorValidationError::ArgValidationError(reason)
         })
     }
@@ -438,11 +445,11 @@ impl Executor for Launcher {
         }
         let process = spec.process().as_ref();
         if let Some(size) = process.and_then(Process::console_size) {
-            // Here, so that the program never sees another.
+            // Resize before the program starts, so that it never sees another size.
             let fits = |length: u64| u16::try_from(length).unwrap_or(u16::MAX);
             resize(&std::io::stdin(), fits(size.height()), fits(size.width()));
         }
-        // libcontainer has taken the home of root, whom this process was until now.
+        // libcontainer has set `HOME` for root, because this process was root until now.
         let has_home = |env: &Vec<String>| {
             let mut homes = env.iter().filter_map(|entry| entry.strip_prefix("HOME="));
             homes.any(|home| !home.is_empty())
@@ -451,7 +458,7 @@ impl Executor for Launcher {
             // SAFETY: this process has one thread.
             unsafe { std::env::set_var("HOME", &self.entry.identity.home) };
         }
-        // What the shim holds open is not for the container.
+        // Do not leak the shim's descriptors into the container.
         // SAFETY: descriptors above 2 are not used by this process any more.
         unsafe { libc::close_range(3, u32::MAX, 0) };
         if self.first.is_none()
@@ -467,7 +474,8 @@ impl Executor for Launcher {
     }
 }
 
-/// Becomes the program. Where that fails, the exit code is 126, or 255 for the container's first process, as with Docker.
+/// Executes the program. On failure, exits with 255 for the init process and 126 otherwise, as
+/// Docker does.
 fn run_program(args: &[CString], is_first: bool) -> ! {
     reset_signals();
     let name = args[0].to_string_lossy();
@@ -476,13 +484,14 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
         None if !name.contains('/') => Err(nix::Error::ENOENT),
         found => Ok(found.unwrap_or_else(|| name.as_ref().into())),
     };
-    // Not `execvp`: it gives a file of an unknown format to a shell, and programs for other processors are such files.
+    // Avoid `execvp`, which passes files of unknown format, such as binaries for other
+    // architectures, to a shell.
     let run = |path: PathBuf| path.with_nix_path(|path| nix::unistd::execv(path, args))?;
     let err = match program.and_then(run) {
         Err(err) => err,
         Ok(never) => match never {},
     };
-    // Docker's words, which people search for.
+    // Docker's wording, which users search for.
     eprintln!("exec {name}: {}", err.desc().to_lowercase());
     exit_now(match err {
         _ if is_first => 255,
@@ -490,9 +499,9 @@ fn run_program(args: &[CString], is_first: bool) -> ! {
     })
 }
 
-/// Process 1: passes signals on, reaps orphans, ends as its one child ends.
+/// Runs as PID 1: forwards signals, reaps orphans, and exits with the exit code of its child.
 fn run_init(args: &[CString]) -> ! {
-    // As people know it from lists of processes.
+    // The name that Docker users know from process lists.
     let _ = nix::sys::prctl::set_name(c"docker-init");
     reset_signals();
     let all = SigSet::all();
@@ -500,8 +509,8 @@ fn run_init(args: &[CString]) -> ! {
     // SAFETY: this process has one thread.
     let child = match unsafe { fork() } {
         Ok(ForkResult::Child) => {
-            // Ctrl-C is for the program alone, which expects to lead its group, as with Docker's init. Without a
-            // terminal the second call fails.
+            // Like Docker's init, make the program the foreground process group leader, so that
+            // only it receives Ctrl-C. The second call fails without a terminal.
             let _ = nix::unistd::setpgid(Pid::from_raw(0), Pid::from_raw(0));
             let _ = nix::unistd::tcsetpgrp(std::io::stdin(), nix::unistd::getpid());
             run_program(args, true)

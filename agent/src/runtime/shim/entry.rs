@@ -1,7 +1,8 @@
-//! The last steps of a process on its way into a container, which libcontainer leaves to us.
+//! The final setup steps of a process that enters a container, which are done here instead of by
+//! libcontainer.
 //!
-//! They run as root, in the container's namespaces and its root file system, in a process with one thread.
-//! Each failure is a sentence with path and cause.
+//! They run as root in a single-threaded process, inside the container's namespaces and root file
+//! system. Each error message includes the path and the cause.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -21,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use crate::runtime::spec::seccomp;
 use crate::runtime::spec::user::Credentials;
 
-/// What libcontainer is not told, since it is done here.
+/// The settings that are withheld from libcontainer and applied by this module.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Aside {
-    /// Those that the container's processes keep. Until then they have more.
+pub(crate) struct DeferredSetup {
+    /// The final capabilities of the container's processes. They have more during setup.
     pub capabilities: LinuxCapabilities,
     /// The working directory.
     pub dir: PathBuf,
@@ -32,7 +33,7 @@ pub(crate) struct Aside {
     pub read_only: bool,
 }
 
-/// What a process becomes and what it gives up.
+/// The user, working directory and restrictions of a process that enters a container.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub identity: Credentials,
@@ -43,19 +44,19 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    /// Goes to the working directory, as root: a user may work where he could not go himself.
-    /// `make`: it is made if it is missing.
+    /// Changes to the working directory while still root, because the container's user may lack
+    /// permission to reach it. Creates the directory if it is missing and `make` is set.
     pub fn enter_dir(&self, make: bool) -> io::Result<()> {
         enter_dir(&self.dir, make)
     }
 
-    /// Becomes the container's user, who may use the standard streams, and gives up what it does not keep.
-    /// `entered` is how [`Self::enter_dir`] went.
+    /// Hands the standard streams to the container's user, loads the seccomp filter, switches user
+    /// and drops capabilities. `entered` is the result of [`Self::enter_dir`].
     pub fn confine(&self, entered: io::Result<()>) -> Result<(), String> {
         give_streams(&self.identity)?;
         seccomp::load(&self.filter)?;
         become_user(&self.identity)?;
-        // Some network file systems let root do less than others.
+        // Retry as the user: some network file systems give root less access than other users.
         if entered.is_err() && enter_dir(&self.dir, false).is_err() {
             entered.map_err(|err| format!("working directory {}: {err}", self.dir.display()))?;
         }
@@ -66,7 +67,7 @@ impl Entry {
     }
 }
 
-/// Enters a directory, which may be made, and makes sure that it is one of the container's.
+/// Changes to `dir`, creating it if `make` is set, and checks that it is inside the container.
 fn enter_dir(dir: &Path, make: bool) -> io::Result<()> {
     match std::env::set_current_dir(dir) {
         Err(err) if make && err.kind() == io::ErrorKind::NotFound => {
@@ -80,12 +81,12 @@ fn enter_dir(dir: &Path, make: bool) -> io::Result<()> {
         Ok(path) if path.is_absolute() => Ok(()),
         _ => {
             std::env::set_current_dir("/")?;
-            Err(io::Error::other("it is outside of the container"))
+            Err(io::Error::other("the directory is outside the container"))
         }
     }
 }
 
-/// Makes a directory and those above it, also where a symbolic link leads nowhere yet.
+/// Creates a directory and its parents, including the targets of dangling symlinks.
 fn make_dir(dir: &Path, links: u32) -> io::Result<()> {
     let make = || DirBuilder::new().mode(0o755).create(dir);
     let above = dir.parent().unwrap_or(Path::new("/"));
@@ -108,7 +109,8 @@ fn make_dir(dir: &Path, links: u32) -> io::Result<()> {
     }
 }
 
-/// Lets the user open the standard streams by their names (/dev/stdout), as web servers do for their logs.
+/// Lets the user open the standard streams by path (such as /dev/stdout), as web servers do for
+/// their logs.
 fn give_streams(identity: &Credentials) -> Result<(), String> {
     let failed = |err: nix::Error| format!("set up the standard streams: {err}");
     let null = makedev(1, 3);
@@ -120,15 +122,16 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
         };
         let is_device = stat.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFCHR.bits();
         if is_device && stat.st_rdev == null {
-            // The container's own device, open for both directions whatever the outer one was.
+            // Replace the host's /dev/null with the container's, opened read-write.
             let own = File::options().read(true).write(true).open("/dev/null");
             let own = match own {
                 Ok(own) => OwnedFd::from(own),
-                // A directory that is bound at /dev may have none. A closed pipe reads the same.
+                // A directory bind-mounted at /dev may have no `null`. A closed pipe also reads as
+                // EOF.
                 Err(_) if number == 0 => nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(failed)?.0,
                 Err(err) => return Err(format!("open /dev/null: {err}")),
             };
-            // SAFETY: replaces a standard stream, which nobody owns as a descriptor.
+            // SAFETY: replaces a standard stream, which no `OwnedFd` owns.
             unsafe { libc::dup2(own.as_raw_fd(), number) };
         } else if stat.st_uid != identity.uid {
             match fchown(stream, Some(Uid::from_raw(identity.uid)), None) {
@@ -141,7 +144,7 @@ fn give_streams(identity: &Credentials) -> Result<(), String> {
     Ok(())
 }
 
-/// Becomes this user, with the capabilities that the process has.
+/// Switches to the user and groups of `identity`, keeping the current capabilities.
 fn become_user(identity: &Credentials) -> Result<(), String> {
     let step = |what: &str, err: nix::Error| format!("{what}: {err}");
     let groups = identity.groups.iter().copied().map(Gid::from_raw);
@@ -154,14 +157,15 @@ fn become_user(identity: &Credentials) -> Result<(), String> {
     nix::sys::prctl::set_keepcaps(false).map_err(|err| step("keep capabilities", err))
 }
 
-/// Completes the mounts that libcontainer has made. Nothing can be made in a root that is `read_only` afterwards.
+/// Adjusts the mounts that libcontainer has created. With `read_only`, finally remounts the root
+/// read-only, after which nothing can be created in it.
 pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> {
     let mounts = spec.mounts().as_deref().unwrap_or_default();
     let table = fs::read_to_string("/proc/self/mountinfo")
         .map_err(|err| format!("read /proc/self/mountinfo: {err}"))?;
     let locked = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     for point in own_cgroup_mounts(&table, mounts) {
-        // Of this mount only: the hierarchy is the host's as well.
+        // Remount only this mount point: the hierarchy is shared with the host.
         change(&point, locked | MsFlags::MS_REMOUNT | MsFlags::MS_BIND)
             .map_err(|err| failed(&point, err))?;
     }
@@ -172,7 +176,7 @@ pub(crate) fn finish_mounts(spec: &Spec, read_only: bool) -> Result<(), String> 
             change(mount.destination(), locked | MsFlags::MS_REMOUNT)
                 .map_err(|err| failed(mount.destination(), err))?;
         }
-        // libcontainer leaves them dependent on the host's.
+        // libcontainer leaves these mounts as slaves of the host's.
         for (option, all) in [("rprivate", MsFlags::MS_REC), ("private", MsFlags::empty())] {
             if !has(option) {
                 continue;
@@ -200,7 +204,8 @@ fn failed(point: &Path, err: nix::Error) -> String {
     format!("change the mount at {}: {}", point.display(), err.desc())
 }
 
-/// The control groups that every container sees, in the table of its mounts: not those that the task binds.
+/// Returns the container's default cgroup mounts from `mountinfo`, excluding those that the user
+/// bind-mounts.
 fn own_cgroup_mounts(mountinfo: &str, mounts: &[Mount]) -> Vec<PathBuf> {
     let is_group = |mount: &&Mount| mount.typ().as_deref() == Some("cgroup");
     let Some(own) = mounts.iter().find(is_group) else {
@@ -208,7 +213,7 @@ fn own_cgroup_mounts(mountinfo: &str, mounts: &[Mount]) -> Vec<PathBuf> {
     };
     let options = own.options().as_deref().unwrap_or_default();
     if options.iter().any(|option| option == "rw") {
-        // A privileged container's.
+        // A privileged container keeps its cgroup mounts writable.
         return Vec::new();
     }
     let own = own.destination();
@@ -228,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_containers_own_control_groups_are_told_from_bound_ones() {
+    fn default_cgroup_mounts_are_distinguished_from_bind_mounts() {
         let table = "263 259 0:51 / /sys ro - sysfs sysfs rw\n\
                      264 263 0:52 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n\
                      265 264 0:30 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
@@ -252,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_made_where_links_lead() {
+    fn a_directory_is_created_through_dangling_symlinks() {
         let temp = tempfile::tempdir().unwrap();
         let at = |name: &str| temp.path().join(name);
         std::os::unix::fs::symlink("real/deep", at("link")).unwrap();

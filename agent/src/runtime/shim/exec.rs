@@ -1,12 +1,13 @@
-//! The process that stands between the agent and one process entering a container.
+//! The exec shim: the process that supervises one `exec` process in a container.
 //!
-//! Its standard input is a socket to the agent, on which both send frames: one letter, a length (4 bytes,
-//! big endian), that many bytes. In: `s` what to run (JSON), and nothing after it. Out: `p` which process it is
-//! (JSON), together with our ends of its streams, then `x` its exit code (4 bytes); or `f` why it could not be
-//! started. Input and output go between the agent and the process, not through here.
+//! Its standard input is a socket to the agent. Both sides send frames: a type letter, a 4-byte
+//! big-endian length, and the payload. The agent sends one `s` frame with the request (JSON). The
+//! shim sends `p` with the process ID (JSON) and the descriptors of its streams, then `x` with its
+//! exit code (4 bytes); or it sends `f` with the reason why the process could not start. Stream
+//! data flows directly between the agent and the process.
 //!
-//! When the agent goes away, the process is killed with all that it started, unless it is detached; when this
-//! process goes away, the agent does that.
+//! If the agent disconnects, the shim kills the process and its descendants, unless the process is
+//! detached. If the shim dies, the agent kills them.
 
 use std::fs;
 use std::io::{self, IoSlice, Read, Write};
@@ -31,12 +32,13 @@ use crate::runtime::cgroup;
 use crate::runtime::spec::bundle::merge_env;
 use crate::runtime::tree::remove_tree;
 
-/// Longest frame in either direction.
+/// Maximum payload of a frame, in bytes.
 pub(crate) const MAX_FRAME: usize = 1 << 20;
-/// What fits into a pipe. More than the kernel's 64 KiB, so that both ends work at once and wake each other rarely.
+/// Pipe capacity in bytes. Larger than the default 64 KiB, so that both ends run concurrently with
+/// fewer wake-ups.
 const PIPE_SIZE: i32 = 256 << 10;
 
-/// What to run.
+/// The process that the agent wants the exec shim to run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecRequest {
     pub command: Vec<String>,
@@ -46,12 +48,12 @@ pub(crate) struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     #[serde(default)]
     pub privileged: bool,
-    /// It has no streams, and goes on without the agent.
+    /// Whether the process has no streams and keeps running without the agent.
     #[serde(default)]
     pub detached: bool,
 }
 
-/// One frame, ready to be sent.
+/// Encodes one frame.
 pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(5 + data.len());
     bytes.push(kind);
@@ -60,7 +62,8 @@ pub(crate) fn frame(kind: u8, data: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Takes the first whole frame out of `bytes`. An error if it is longer than allowed.
+/// Removes and returns the first complete frame in `bytes`. Fails if the frame exceeds
+/// [`MAX_FRAME`].
 pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &'static str> {
     let Some(header) = bytes.get(..5) else {
         return Ok(None);
@@ -78,20 +81,21 @@ pub(crate) fn take_frame(bytes: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, &
     Ok(Some((kind, data)))
 }
 
-/// The socket to the agent, which this process was started with as standard input.
+/// Returns the socket to the agent, which is this process's standard input.
 fn agent() -> io::Result<UnixStream> {
     let agent = io::stdin().as_fd().try_clone_to_owned()?;
     Ok(UnixStream::from(agent))
 }
 
-/// Tells the agent why there will be no process. It may be gone: then nobody wants to know.
+/// Reports to the agent why the process cannot start. Ignores errors, because the agent may have
+/// exited.
 pub(crate) fn refuse(reason: &str) {
     if let Ok(mut agent) = agent() {
-        let _ = agent.write_all(&refusal(reason));
+        let _ = agent.write_all(&failure_frame(reason));
     }
 }
 
-fn refusal(reason: &str) -> Vec<u8> {
+fn failure_frame(reason: &str) -> Vec<u8> {
     frame(b'f', &reason.as_bytes()[..reason.floor_char_boundary(4096)])
 }
 
@@ -102,9 +106,9 @@ pub(crate) fn run(dir: &Path) -> ExitCode {
     if stdio::null_stdio().is_err() {
         return ExitCode::FAILURE;
     }
-    match Entered::start(dir, &mut agent) {
+    match ExecProcess::start(dir, &mut agent) {
         Ok((entered, streams)) => {
-            // The agent may be gone: that is seen when it is served.
+            // If the agent has exited, `serve` detects that.
             let _ = entered.hand_over(&agent, streams);
             if let Some(code) = entered.serve(&agent) {
                 let _ = agent.write_all(&frame(b'x', &code.to_be_bytes()));
@@ -112,26 +116,26 @@ pub(crate) fn run(dir: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(reason) => {
-            let _ = agent.write_all(&refusal(&reason));
+            let _ = agent.write_all(&failure_frame(&reason));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Kills a process that has entered a container, and all that it started there.
+/// Kills an `exec` process and all its descendants in the container.
 pub(crate) fn kill(group: &str, process: Process) -> io::Result<()> {
     kill_family(process, || cgroup::processes(group))
 }
 
-/// A process in a container: our child.
-struct Entered {
+/// An `exec` process, which is a child of this shim.
+struct ExecProcess {
     pid: i32,
     detached: bool,
     group: String,
     signals: SignalFd,
 }
 
-/// What it is to run, which the agent says first.
+/// Reads the request, which is the agent's first frame.
 fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
     let mut received = Vec::new();
     loop {
@@ -150,8 +154,9 @@ fn request(agent: &mut UnixStream) -> Result<ExecRequest, String> {
     }
 }
 
-impl Entered {
-    /// Starts the process. Returns it with our ends of its streams: input, output and errors, or its terminal.
+impl ExecProcess {
+    /// Starts the process. Returns it with the shim's ends of its streams: stdin, stdout and
+    /// stderr, or its terminal.
     fn start(dir: &Path, agent: &mut UnixStream) -> Result<(Self, Vec<OwnedFd>), String> {
         let step = |what: &'static str| move |err: io::Error| format!("{what}: {err}");
         nix::unistd::setsid().map_err(|err| format!("start session: {err}"))?;
@@ -217,7 +222,7 @@ impl Entered {
             signals,
         };
         if request.tty.is_some() && !detached {
-            let console = stdio::listen(&console_path).map_err(step("make console socket"))?;
+            let console = stdio::listen(&console_path).map_err(step("create console socket"))?;
             let stdio = Stdio3::Console(console_path.clone());
             let pid = engine::enter(
                 &config, dir, process, &identity, &scratch, stdio, privileged,
@@ -245,13 +250,13 @@ impl Entered {
         }
         let pipe = || -> io::Result<(OwnedFd, OwnedFd)> {
             let (read, write) = stdio::pipe()?;
-            // A user of many pipes may get no larger ones: it is only slower then.
+            // The kernel may refuse if the user has many pipes; the pipe is then only slower.
             let _ = fcntl(&write, FcntlArg::F_SETPIPE_SZ(PIPE_SIZE));
             Ok((read, write))
         };
-        let (stdin_end, stdin) = pipe().map_err(step("make pipe"))?;
-        let (stdout, stdout_end) = pipe().map_err(step("make pipe"))?;
-        let (stderr, stderr_end) = pipe().map_err(step("make pipe"))?;
+        let (stdin_end, stdin) = pipe().map_err(step("create pipe"))?;
+        let (stdout, stdout_end) = pipe().map_err(step("create pipe"))?;
+        let (stderr, stderr_end) = pipe().map_err(step("create pipe"))?;
         for end in [&stdin, &stdout, &stderr] {
             stdio::set_nonblocking(end).map_err(step("set up pipe"))?;
         }
@@ -266,9 +271,9 @@ impl Entered {
         Ok((entered(pid), vec![stdin, stdout, stderr]))
     }
 
-    /// Gives the agent the process's streams. Our copies are closed.
+    /// Sends the process's streams to the agent and closes the shim's copies.
     fn hand_over(&self, agent: &UnixStream, streams: Vec<OwnedFd>) -> io::Result<()> {
-        // None if it has ended already.
+        // `None` if the process has already exited.
         let process = serde_json::to_vec(&Process::find(self.pid))?;
         let raw: Vec<i32> = streams.iter().map(AsRawFd::as_raw_fd).collect();
         let frame = frame(b'p', &process);
@@ -280,7 +285,7 @@ impl Entered {
         Ok(())
     }
 
-    /// Returns the exit code, or `None` if the agent has gone.
+    /// Waits for the process and returns its exit code, or `None` if the agent disconnects first.
     fn serve(&self, agent: &UnixStream) -> Option<i32> {
         let mut alone = false;
         loop {
@@ -299,7 +304,7 @@ impl Entered {
             if gone && self.detached {
                 alone = true;
             } else if gone {
-                // It says nothing after its request: this is its end.
+                // The agent sends nothing after its request, so a readable socket means EOF.
                 self.abandon();
                 return None;
             }
@@ -317,14 +322,15 @@ impl Entered {
         code
     }
 
-    /// Nobody wants the process any more. It is our child and not reaped: nobody else has its number.
+    /// Kills the process after the agent has disconnected. It is an unreaped child, so its PID
+    /// cannot have been reused.
     fn abandon(&self) {
         let process = Process::find(self.pid).unwrap_or(Process {
             pid: self.pid,
             start: 0,
         });
         let _ = kill(&self.group, process);
-        // Nobody else in the container would take its end from it.
+        // Reap it here, because no process in the container would.
         while let Some((pid, _)) = children::reap(WaitPidFlag::empty()) {
             if pid == self.pid {
                 break;

@@ -1,6 +1,8 @@
-//! Secrets and configs of a container: in memory, mounted where only its shim and the container see them.
+//! A container's secrets and configs, stored on a tmpfs that only its shim and the container can
+//! see.
 //!
-//! The agent writes them to the shim's standard input, so that they are in no file and no argument.
+//! The agent writes them to the shim's standard input, so they never appear on disk or in
+//! arguments.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -13,12 +15,12 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::runtime::ContainerFile;
 
-/// What a file takes beside its data, and the directory.
+/// The page size. The tmpfs has one spare page per file and one for the directory.
 const PAGE: usize = 4096;
 
-/// One file; its name is its number.
+/// One file on the wire. It is stored under its index in the list.
 #[derive(Serialize, Deserialize)]
-struct Sent<'a> {
+struct WireFile<'a> {
     uid: u32,
     gid: u32,
     mode: u32,
@@ -26,7 +28,7 @@ struct Sent<'a> {
     data: &'a [u8],
 }
 
-/// Writes what the shim reads: a `Vec<Sent>` in postcard's format.
+/// Writes the files for the shim to read, as a `Vec<WireFile>` in postcard format.
 ///
 /// Serde would copy the data one byte at a time, so only the headers go through it.
 pub(crate) async fn send(
@@ -46,15 +48,15 @@ pub(crate) async fn send(
 
 /// Reads the files from standard input, and puts them into a new file system at `target`.
 pub(crate) fn receive(target: &Path) -> Result<(), String> {
-    let failed = |err: io::Error| format!("make secrets and configs: {err}");
+    let failed = |err: io::Error| format!("write secrets and configs: {err}");
     let mut sent = Vec::new();
     io::stdin().lock().read_to_end(&mut sent).map_err(failed)?;
-    let files: Vec<Sent<'_>> =
+    let files: Vec<WireFile<'_>> =
         postcard::from_bytes(&sent).map_err(|err| failed(io::Error::other(err)))?;
     write(target, &files).map_err(failed)
 }
 
-fn write(target: &Path, files: &[Sent<'_>]) -> io::Result<()> {
+fn write(target: &Path, files: &[WireFile<'_>]) -> io::Result<()> {
     fs::create_dir_all(target)?;
     let pages = files.iter().map(|file| file.data.len().div_ceil(PAGE) + 1);
     let size = (pages.sum::<usize>() + 1) * PAGE;
@@ -62,7 +64,7 @@ fn write(target: &Path, files: &[Sent<'_>]) -> io::Result<()> {
     // A config may be a script that the container runs.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let make = |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
-    // Kernels before 6.4 may write it to their swap.
+    // Kernels before 6.4 lack `noswap` and may swap the files out.
     make(&format!("{plain},noswap")).or_else(|_| make(&plain))?;
     for (number, sent) in files.iter().enumerate() {
         let mut file = File::create_new(target.join(number.to_string()))?;
@@ -80,7 +82,7 @@ mod tests {
 
     use super::*;
 
-    /// Records the bytes, and the address of each buffer that they came from.
+    /// A writer that records its bytes and the address of each source buffer.
     #[derive(Default)]
     struct Recorder {
         bytes: Vec<u8>,
@@ -118,13 +120,13 @@ mod tests {
         });
         let mut out = Recorder::default();
         send(&files, &mut out).await.unwrap();
-        let expected = files.iter().map(|file| Sent {
+        let expected = files.iter().map(|file| WireFile {
             uid: file.uid,
             gid: file.gid,
             mode: file.mode,
             data: &file.data,
         });
-        let expected: Vec<Sent<'_>> = expected.collect();
+        let expected: Vec<WireFile<'_>> = expected.collect();
         assert_eq!(out.bytes, postcard::to_stdvec(&expected).unwrap());
         for file in &files[1..] {
             assert!(out.sources.contains(&file.data.as_ptr().addr()), "{file:?}");

@@ -1,4 +1,5 @@
-//! What is written down of a container: its two directories, what the agent tells its shim, and how it ended.
+//! A container's on-disk record: the shim's configuration, the names of its files, and its exit
+//! status.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,86 +10,89 @@ use libcontainer::oci_spec::runtime::LinuxCapabilities;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::entry::Aside;
+use super::entry::DeferredSetup;
 use crate::owner::Owner;
 use crate::runtime::Exit;
-use crate::runtime::logs::sent::Sent;
+use crate::runtime::logs::metadata::LogMetadata;
 use crate::runtime::spec::user::UserSpec;
 
-/// What the agent tells the shim, in `shim.json` of the container's directory.
+/// The shim's configuration, which the agent writes to `shim.json` in the container's directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShimConfig {
     pub id: String,
-    /// A person's own container; if not, a task's.
-    #[serde(default)]
-    pub personal: bool,
-    /// Sockets and PIDs of this container.
+    /// Whether this is a standalone container rather than a task's.
+    #[serde(default, rename = "personal")]
+    pub standalone: bool,
+    /// The directory for this container's sockets and PID files.
     pub run_dir: PathBuf,
-    /// Holds the lower directories.
+    /// The directory that holds the image layers.
     pub layers_dir: PathBuf,
     /// Names under `layers_dir`, lowest first.
     pub layers: Vec<String>,
-    /// A program like `runc`, or none for libcontainer.
+    /// Path of an external OCI runtime such as `runc`; `None` for libcontainer.
     pub engine: Option<PathBuf>,
-    /// The engine's own state.
+    /// The state directory of the OCI runtime.
     pub engine_root: PathBuf,
     pub cgroup: String,
     pub tty: bool,
-    /// Its input is a pipe, or its terminal, to which those who attach may write.
+    /// Whether attached clients may write to the container's standard input or terminal.
     #[serde(default)]
     pub open_stdin: bool,
-    /// The first of them who goes ends it, unless it is a terminal.
+    /// Whether standard input closes when the first such client disconnects. Does not apply to a
+    /// terminal.
     #[serde(default)]
     pub stdin_once: bool,
-    /// Its processes do not end with its first one: they have no PID namespace of their own.
+    /// Whether the container shares a PID namespace, so that its other processes outlive its init
+    /// process.
     #[serde(default)]
     pub shared_pids: bool,
-    /// First process of the container whose shared memory it has too.
+    /// The init PID of the container whose `/dev/shm` this container shares.
     #[serde(default)]
     pub shm_of: Option<i32>,
-    /// Nothing may be written to its root.
+    /// Whether the root file system is read-only.
     #[serde(default)]
     pub read_only: bool,
     pub init: bool,
-    /// Its secrets and configs come on standard input.
+    /// Whether the shim receives secrets and configs on standard input.
     #[serde(default)]
     pub has_files: bool,
     pub user: UserSpec,
-    /// What libcontainer is not told.
-    pub aside: Option<Aside>,
-    /// Bytes of swap that it may use; none means any.
+    /// The settings that are withheld from libcontainer.
+    pub aside: Option<DeferredSetup>,
+    /// Swap limit in bytes; `None` means unlimited.
     pub swap: Option<i64>,
     pub stop_signal: i32,
-    /// Time from the stop signal to SIGKILL, for `swarmd --down`. Records of earlier releases have none.
+    /// Time from the stop signal to SIGKILL, for `swarmd --down`. Records of earlier releases have
+    /// none.
     #[serde(default)]
     pub stop_grace: Option<Duration>,
-    /// Paths of this node that must be there. Looked at here, where a file system that does not answer holds up
-    /// nobody else.
+    /// Bind mount sources that must exist. The shim checks them, so that a hung file system does
+    /// not block the agent.
     #[serde(default)]
     pub binds: Vec<String>,
-    /// Where something is mounted in the container.
+    /// The target paths of the user's mounts in the container.
     #[serde(default)]
     pub mounts: Vec<String>,
-    /// Volumes, and what the container has of each.
+    /// Volume subpath mounts, as (volume directory, subpath).
     #[serde(default)]
     pub parts: Vec<(String, String)>,
-    /// Paths of this node in which the container's own mounts appear, too, and where they are mounted for it.
+    /// Bind mounts with shared propagation, as (host path, staging path).
     #[serde(default)]
     pub shared: Vec<(String, PathBuf)>,
     pub log_max_bytes: u64,
     pub log_max_files: u32,
-    /// Its output also goes somewhere else.
+    /// The log driver and its metadata, if the output is also forwarded.
     #[serde(default)]
-    pub sent: Option<Sent>,
-    /// Of the image's configuration: garbage collection keeps it.
+    pub sent: Option<LogMetadata>,
+    /// Digest of the image configuration, which garbage collection must keep.
     pub image_config: String,
-    /// Full digests of the layers: garbage collection keeps them.
+    /// Full digests of the layers, which garbage collection must keep.
     pub diff_ids: Vec<String>,
 }
 
 impl ShimConfig {
     pub fn owner(&self) -> Owner {
-        match self.personal {
+        match self.standalone {
             true => Owner::Container(self.id.as_str().into()),
             false => Owner::Task(self.id.as_str().into()),
         }
@@ -101,16 +105,16 @@ pub(crate) mod names {
     pub const FILTER: &str = "seccomp.bpf";
     pub const EXIT: &str = "exit";
     pub const READY: &str = "ready";
-    /// A person's container is complete, and stays until he removes it.
-    pub const LAID_OUT: &str = "laid-out";
-    /// It was started at least once.
-    pub const BEGUN: &str = "begun";
+    /// Marks a completely created standalone container, which stays until the user removes it.
+    pub const ROOTFS_CREATED: &str = "laid-out";
+    /// Marks a container that was started at least once.
+    pub const EVER_STARTED: &str = "begun";
     pub const LOG: &str = "log";
-    /// Where the shared memory of another container is mounted for this one.
+    /// Staging mount point for the `/dev/shm` of another container.
     pub const SHM: &str = "shm";
-    /// Where directories of volumes are mounted for it.
+    /// Staging directory for volume subpaths and shared bind mounts.
     pub const PARTS: &str = "parts";
-    /// Where its secrets and configs are, for its shim only.
+    /// Mount point of the secrets and configs, visible only to the shim.
     pub const FILES: &str = "files";
     pub const ROOTFS: &str = "rootfs";
     pub const SOCKET: &str = "shim.sock";
@@ -125,8 +129,9 @@ pub(crate) mod names {
 pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
     let mut config: ShimConfig = read_json(dir, names::CONFIG)?;
     if config.engine.is_none() && config.aside.is_none() {
-        // Only `exec` needs it. The rest of the record still protects the image and names the stop signal.
-        config.aside = migrate_aside(dir)
+        // Only `exec` needs these settings. The rest of the record still protects the image and
+        // names the stop signal.
+        config.aside = migrate_deferred_setup(dir)
             .inspect_err(
                 |err| tracing::warn!(dir = %dir.display(), %err, "incomplete container record"),
             )
@@ -135,17 +140,18 @@ pub(crate) fn load(dir: &Path) -> Result<ShimConfig, String> {
     Ok(config)
 }
 
-/// Builds the [`Aside`] of a container of the first release, which stored the capabilities at the top level of
-/// `shim.json` and left the rest in the OCI configuration.
-fn migrate_aside(dir: &Path) -> Result<Aside, String> {
+/// Builds the [`DeferredSetup`] of a container of the first release, which stored the capabilities
+/// at the top level of `shim.json` and left the rest in the OCI configuration.
+fn migrate_deferred_setup(dir: &Path) -> Result<DeferredSetup, String> {
     #[derive(Deserialize)]
     struct FirstRelease {
         capabilities: LinuxCapabilities,
     }
-    // Not those of the OCI configuration: it adds CAP_SYS_ADMIN, which the container's processes do not keep.
+    // Ignore the capabilities in the OCI spec: they include CAP_SYS_ADMIN, which the container's
+    // processes do not keep.
     let FirstRelease { capabilities } = read_json(dir, names::CONFIG)?;
     let spec: Value = read_json(dir, "config.json")?;
-    Ok(Aside {
+    Ok(DeferredSetup {
         capabilities,
         dir: spec["process"]["cwd"].as_str().unwrap_or("/").into(),
         read_only: spec["root"]["readonly"] == true,
@@ -166,7 +172,7 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> 
     fs::rename(temporary, path)
 }
 
-/// Puts the end of a container on record, whole or not at all.
+/// Atomically records the container's exit status.
 pub(crate) fn write_exit(dir: &Path, exit: Exit) -> io::Result<()> {
     let temporary = dir.join(format!("exit.{}.tmp", std::process::id()));
     let mut file = File::create(&temporary)?;

@@ -1,7 +1,7 @@
-//! Looks into a container's root file system without leaving it.
+//! Mounts a container's root file system and staged mounts, and reads files inside the root.
 //!
-//! Symbolic links inside mean what they mean to the container (`RESOLVE_IN_ROOT`),
-//! so a hostile image or container cannot make us open a file of the host.
+//! Symlinks resolve as they would in the container (`RESOLVE_IN_ROOT`), so a malicious image or
+//! container cannot make the shim open a host file.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -19,11 +19,11 @@ use super::record::{ShimConfig, names};
 use crate::runtime::spec::user::{self, Credentials, UserSpec};
 use crate::runtime::tree;
 
-/// /etc/passwd and /etc/group are read up to here.
+/// Maximum bytes read from /etc/passwd and /etc/group.
 const MAX_TABLE: u64 = 4 << 20;
 
-/// The text of a file in the root, empty if it is not there or no file. A device is not even opened: that alone makes some
-/// act.
+/// Reads a text file in the root. Returns an empty string if it is missing or not a regular file.
+/// Never opens a device, because that can have side effects.
 fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
     let found = match tree::open(root, Path::new(path), OFlag::O_PATH) {
         Ok(found) => found,
@@ -41,13 +41,13 @@ fn read_table(root: impl AsFd, path: &str) -> Result<String, String> {
     read().map_err(|err| format!("read {path}: {err}"))
 }
 
-/// Finds the numbers for a user and groups in the root's tables.
+/// Resolves user and group names using the root's /etc/passwd and /etc/group.
 pub(crate) fn resolve_user(root: &Path, wanted: &UserSpec) -> Result<Credentials, String> {
     let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
     resolve_user_in(&root, wanted)
 }
 
-/// The same in an open root.
+/// Like [`resolve_user`], for a root that is already open.
 pub(crate) fn resolve_user_in(root: impl AsFd, wanted: &UserSpec) -> Result<Credentials, String> {
     let (users, groups) = (
         read_table(&root, "etc/passwd")?,
@@ -56,9 +56,10 @@ pub(crate) fn resolve_user_in(root: impl AsFd, wanted: &UserSpec) -> Result<Cred
     user::resolve_user(wanted, &users, &groups)
 }
 
-/// Makes what programs look for to know where they are. As with Docker, it takes the place of what the image has there.
+/// Creates `/.dockerenv` and `/etc/mtab`, which programs expect in a container. As in Docker, they
+/// replace the image's versions.
 pub(crate) fn complete(root: &Path) -> Result<(), String> {
-    let failed = |path: &str, err: nix::Error| format!("make {path}: {}", err.desc());
+    let failed = |path: &str, err: nix::Error| format!("create {path}: {}", err.desc());
     let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
     let _ = unlinkat(&root, ".dockerenv", UnlinkatFlags::NoRemoveDir);
     let new = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
@@ -78,7 +79,8 @@ pub(crate) fn complete(root: &Path) -> Result<(), String> {
     }
 }
 
-/// Mounts the image's layers and the container's own one over them. Leaves this thread in the root directory.
+/// Mounts the overlay of the image layers and the container's writable layer. Changes the working
+/// directory to `/`.
 pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> {
     let open = |path: &Path| File::open(path).map_err(|err| format!("{}: {err}", path.display()));
     let rootfs = dir.join(names::ROOTFS);
@@ -88,11 +90,12 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
         lower.push(files.map_err(|err| format!("open layer {digest}: {err}"))?);
     }
     if lower.is_empty() {
-        // An image without files. The mount needs something below it.
+        // The image has no layers, but overlayfs needs at least one lower directory.
         lower.push(open(&rootfs)?);
     }
     let (upper, work) = (open(&dir.join("upper"))?, open(&dir.join("work"))?);
-    // By the numbers of open files: the kernel takes no more than a page of options, and hundreds of layers.
+    // Name the layers by descriptor number: mount options are limited to one page, and an image can
+    // have hundreds of layers.
     let lower: Vec<String> = lower
         .iter()
         .map(|file| file.as_raw_fd().to_string())
@@ -120,9 +123,9 @@ pub(crate) fn mount_root(config: &ShimConfig, dir: &Path) -> Result<(), String> 
     mount().map_err(|err| format!("mount {} layers: {err}", config.layers.len()))
 }
 
-/// Mounts the shared memory of the container with this first process at `target` too. For a process with one thread: it
-/// goes there and comes back.
-pub(crate) fn borrow_shm(pid: i32, target: &Path) -> Result<(), String> {
+/// Mounts the `/dev/shm` of the container with init process `pid` at `target`. The caller must be
+/// single-threaded, because this briefly enters that container's mount namespace.
+pub(crate) fn mount_shm_of(pid: i32, target: &Path) -> Result<(), String> {
     use nix::sched::{CloneFlags, setns};
     let join = || -> io::Result<()> {
         make_dir(target)?;
@@ -138,8 +141,8 @@ pub(crate) fn borrow_shm(pid: i32, target: &Path) -> Result<(), String> {
     join().map_err(|err| format!("join the shared memory of another container: {err}"))
 }
 
-/// Mounts directories and files of volumes below `at`, by number. Links in a volume lead nowhere else.
-pub(crate) fn mount_parts(parts: &[(String, String)], at: &Path) -> Result<(), String> {
+/// Mounts each volume subpath at `at/INDEX`. Symlinks cannot escape the volume.
+pub(crate) fn mount_subpaths(parts: &[(String, String)], at: &Path) -> Result<(), String> {
     for (number, (volume, path)) in parts.iter().enumerate() {
         let place = at.join(number.to_string());
         let mount = || -> io::Result<()> {
@@ -160,10 +163,11 @@ pub(crate) fn mount_parts(parts: &[(String, String)], at: &Path) -> Result<(), S
     Ok(())
 }
 
-/// Mounts that stay one with the node's, for their places: what the container mounts there the node sees, and the other way
-/// round. Taken in the node's own namespace.
+/// Clones the bind mounts with shared propagation, and returns each with its staging path. Mounts
+/// below them propagate both ways between container and host. Must run in the host's mount
+/// namespace.
 pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String> {
-    // Whoever comes next says what is wrong with the file.
+    // An unreadable record is reported by a later step.
     let shared = super::record::load(dir).map_or(Vec::new(), |config| config.shared);
     let mut copies = Vec::new();
     for (source, place) in shared {
@@ -174,7 +178,7 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
             .open(&source)
         {
             Ok(file) => file,
-            // It is looked for again, with the others.
+            // A missing source is reported later, with the other bind sources.
             Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
             Err(err) => return Err(failed(err)),
         };
@@ -182,7 +186,7 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
         let of_file = format!("/proc/self/fdinfo/{}", file.as_raw_fd());
         let of_file = std::fs::read_to_string(of_file).map_err(failed)?;
         if let Some(point) = unshared(&table, &of_file) {
-            // Docker's sentence.
+            // Docker's wording.
             return Err(format!(
                 "path {source} is mounted on {point} but it is not a shared mount"
             ));
@@ -201,7 +205,8 @@ pub(crate) fn copy_shared(dir: &Path) -> Result<Vec<(OwnedFd, PathBuf)>, String>
     Ok(copies)
 }
 
-/// Where the mount of an open file is, unless it is shared. Takes `/proc/self/mountinfo` and what `fdinfo` says of the file.
+/// Returns the mount point of an open file, unless that mount is shared. Takes the contents of
+/// `/proc/self/mountinfo` and of the file's `fdinfo`.
 fn unshared<'a>(mountinfo: &'a str, fdinfo: &str) -> Option<&'a str> {
     let mut lines = fdinfo.lines();
     let id = lines.find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
@@ -220,7 +225,7 @@ fn make_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A mount of its own of what is there.
+/// Clones the mount at `path` as a detached mount, using `open_tree`.
 fn copy_of(dir: libc::c_int, path: &CStr, flags: libc::c_int) -> io::Result<OwnedFd> {
     const OPEN_TREE_CLONE: libc::c_int = 1;
     let flags = libc::c_long::from(OPEN_TREE_CLONE | libc::O_CLOEXEC | flags);
@@ -230,7 +235,7 @@ fn copy_of(dir: libc::c_int, path: &CStr, flags: libc::c_int) -> io::Result<Owne
     if tree < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: it was just opened, and nobody else has it.
+    // SAFETY: the descriptor was just opened and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(tree) })
 }
 
@@ -269,10 +274,10 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn a_device_in_the_place_of_the_users_is_not_opened() {
+    fn a_device_at_etc_passwd_is_not_opened() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("etc")).unwrap();
-        // Has no driver: it cannot be opened.
+        // This device number has no driver, so opening it would fail.
         let (device, mode) = (makedev(241, 77), Mode::S_IRUSR);
         mknod(&dir.path().join("etc/passwd"), SFlag::S_IFCHR, mode, device).unwrap();
         let root = resolve_user(dir.path(), &UserSpec::default()).unwrap();

@@ -11,11 +11,11 @@ use nix::unistd::pipe2;
 
 use crate::runtime::tree::remove_tree;
 
-/// The agent's pipes must not stay open.
+/// Redirects the standard streams to /dev/null, which closes the pipes to the agent.
 pub(crate) fn null_stdio() -> io::Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     for target in 0..3 {
-        // SAFETY: replaces standard streams, which nobody owns as descriptors.
+        // SAFETY: replaces standard streams, which no `OwnedFd` owns.
         if unsafe { libc::dup2(null.as_raw_fd(), target) } < 0 {
             return Err(io::Error::last_os_error());
         }
@@ -23,8 +23,8 @@ pub(crate) fn null_stdio() -> io::Result<()> {
     Ok(())
 }
 
-/// A pipe for a standard stream. Whoever can see the stream of a process (/proc/PID/fd, so it is his own) may open
-/// it by name: also a program that has given up being root.
+/// Creates a pipe for a standard stream. It has mode 0666, so that a program can reopen it through
+/// /proc/PID/fd after dropping root.
 pub(crate) fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe2(OFlag::O_CLOEXEC)?;
     nix::sys::stat::fchmod(&write, nix::sys::stat::Mode::from_bits_truncate(0o666))?;
@@ -43,7 +43,7 @@ pub(crate) fn listen(path: &Path) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// The terminal's master side, as an OCI runtime sends it.
+/// Receives the terminal's master descriptor from the OCI runtime.
 pub(crate) fn receive_terminal(listener: &UnixListener) -> io::Result<File> {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     let (stream, _) = listener.accept()?;
@@ -56,14 +56,14 @@ pub(crate) fn receive_terminal(listener: &UnixListener) -> io::Result<File> {
         if let ControlMessageOwned::ScmRights(fds) = control
             && let Some(fd) = fds.first()
         {
-            // SAFETY: just received, owned by nobody else.
+            // SAFETY: the descriptor was just received and has no other owner.
             return Ok(unsafe { File::from_raw_fd(*fd) });
         }
     }
     Err(io::Error::other("no terminal was sent"))
 }
 
-/// Tells a terminal its size.
+/// Sets the window size of a terminal.
 pub(crate) fn resize(terminal: &impl AsFd, rows: u16, columns: u16) {
     let size = libc::winsize {
         ws_row: rows,
@@ -71,7 +71,7 @@ pub(crate) fn resize(terminal: &impl AsFd, rows: u16, columns: u16) {
         ws_xpixel: 0,
         ws_ypixel: 0,
     };
-    // SAFETY: the size lives through the call, which fails if this is no terminal.
+    // SAFETY: `size` lives through the call, which fails if the descriptor is not a terminal.
     unsafe {
         libc::ioctl(
             terminal.as_fd().as_raw_fd(),

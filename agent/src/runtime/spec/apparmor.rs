@@ -1,17 +1,17 @@
-//! The AppArmor profile of containers, where the kernel has AppArmor: a second wall behind capabilities, seccomp
-//! and read-only mounts.
+//! The default AppArmor profile for containers, a second line of defence behind capabilities,
+//! seccomp and read-only mounts.
 
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Docker's name for it: one that Docker has loaded serves here too.
+/// Docker's name for the profile, so that a profile loaded by Docker is reused.
 const NAME: &str = "docker-default";
 
-/// What a container may do: anything, to itself. It may not mount, use the kernel's cryptography, trace or signal
-/// others, or write to the kernel's settings; in /proc to its own processes and shared memory's limits, in /sys to
-/// control groups.
+/// The profile. It denies mounting, the kernel crypto API, and tracing or signalling processes with
+/// other profiles. It denies writes to /proc except for process directories and shared memory
+/// limits, and to /sys except for cgroups.
 const PROFILE: &str = r#"
 profile docker-default flags=(attach_disconnected,mediate_deleted) {
   capability,
@@ -49,11 +49,12 @@ profile docker-default flags=(attach_disconnected,mediate_deleted) {
 }
 "#;
 
-/// The profile for a new container, loaded if it is not there (an upgrade of AppArmor may have dropped it). None
-/// where the kernel has no AppArmor.
+/// Returns the profile name for a new container, or `None` if the kernel has no AppArmor. Loads the
+/// profile if it is missing, for example after an AppArmor upgrade. Blocking.
 ///
 /// # Errors
-/// Why there is none though the kernel has AppArmor. Containers run all the same, as with Docker. Blocking.
+/// Fails if AppArmor is enabled but the profile cannot be loaded. Containers then run without it,
+/// as in Docker.
 pub(crate) fn profile() -> Result<Option<&'static str>, String> {
     let enabled = fs::read_to_string("/sys/module/apparmor/parameters/enabled");
     if !enabled.is_ok_and(|enabled| enabled.starts_with('Y')) {
@@ -67,7 +68,7 @@ pub(crate) fn profile() -> Result<Option<&'static str>, String> {
     Ok(Some(NAME))
 }
 
-/// Lines of "name (mode)".
+/// Returns whether the profile is listed in `profiles`, whose lines have the form "name (mode)".
 fn is_loaded(profiles: &str) -> bool {
     let names = profiles.lines().filter_map(|line| line.rsplit_once(" ("));
     names.into_iter().any(|(name, _)| name == NAME)
@@ -76,30 +77,30 @@ fn is_loaded(profiles: &str) -> bool {
 fn load() -> Result<(), String> {
     let failed = |err: io::Error| format!("run apparmor_parser: {err}");
     let mut parser = Command::new("apparmor_parser")
-        // Replaces one that somebody else has loaded meanwhile, and writes no cache.
+        // Replaces a profile that another process has just loaded, and writes no cache.
         .args(["--replace", "--skip-cache"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .map_err(failed)?;
-    // Later versions of the language understand less by "network".
+    // Pin the ABI, because the `network` rule allows less in later versions.
     let abi = match Path::new("/etc/apparmor.d/abi/3.0").exists() {
         true => "abi <abi/3.0>,\n",
         false => "",
     };
     let mut input = parser.stdin.take().expect("piped");
-    // One that ends before it has read all says why.
+    // If the parser exits early, its stderr explains why.
     let _ = input.write_all(format!("{abi}{PROFILE}").as_bytes());
     drop(input);
     let output = parser.wait_with_output().map_err(failed)?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said: String = said.trim().chars().take(500).collect();
+    let stderr_text = String::from_utf8_lossy(&output.stderr);
+    let stderr_text: String = stderr_text.trim().chars().take(500).collect();
     Err(format!(
-        "apparmor_parser failed ({}): {said}",
+        "apparmor_parser failed ({}): {stderr_text}",
         output.status
     ))
 }

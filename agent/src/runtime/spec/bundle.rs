@@ -1,8 +1,7 @@
-//! From an image's configuration and a task's wishes to an OCI runtime configuration.
+//! Builds the base OCI runtime spec from an image configuration and a container spec.
 //!
-//! Pure: no files, no clock, no environment. The shim completes the result
-//! with what only the root file system can tell (numeric user and groups).
-//! Never grants devices or namespaces of the host.
+//! Pure: no files, clock or environment. The shim later adds the values that need the root file
+//! system (numeric user and groups). Never grants host devices or namespaces.
 
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -18,8 +17,7 @@ use super::seccomp::Filter;
 use super::user::UserSpec;
 use crate::runtime::{ContainerConfig, RuntimeError};
 
-/// What is read by path and could reveal or change the host.
-/// Containers do not see it.
+/// Paths hidden from containers, because they could reveal or change the host.
 pub const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
@@ -34,7 +32,7 @@ pub const MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-/// Containers cannot change it.
+/// Paths that are read-only in containers.
 pub const READONLY_PATHS: [&str; 5] = [
     "/proc/bus",
     "/proc/fs",
@@ -60,7 +58,7 @@ pub(crate) struct ImageConfig {
     pub rootfs: ImageRootfs,
 }
 
-/// How the image wants to be run.
+/// The image's default process settings.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ImageProcess {
@@ -76,13 +74,13 @@ pub(crate) struct ImageProcess {
     pub working_dir: String,
     #[serde(deserialize_with = "null_is_default")]
     pub stop_signal: String,
-    /// What runs a command that is one text; empty = `/bin/sh -c`.
+    /// The shell for shell-form commands; empty means `/bin/sh -c`.
     #[serde(deserialize_with = "null_is_default")]
     pub shell: Vec<String>,
     pub healthcheck: Option<ImageHealth>,
 }
 
-/// An extension of Docker's. Times are in nanoseconds.
+/// The image's health check, a Docker extension. Times are in nanoseconds.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ImageHealth {
@@ -96,7 +94,7 @@ pub(crate) struct ImageHealth {
 }
 
 impl ImageProcess {
-    /// The health check that the image comes with.
+    /// Returns the health check that the image defines.
     pub fn health(&self) -> Option<HealthConfig> {
         let health = self.healthcheck.as_ref()?;
         let time = |nanos| prost_types::Duration::try_from(Duration::from_nanos(nanos)).ok();
@@ -121,14 +119,14 @@ impl ImageProcess {
     }
 }
 
-/// The layers' digests, unpacked.
+/// The digests of the image's uncompressed layers.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct ImageRootfs {
     #[serde(default)]
     pub diff_ids: Vec<String>,
 }
 
-/// Many builders write `null` for "nothing".
+/// Deserialises `null` as the default value. Many builders write `null` for empty fields.
 pub(crate) fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,
@@ -137,20 +135,20 @@ where
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// What the node adds to the two configurations.
+/// The node-specific inputs to an OCI spec.
 pub(crate) struct NodeFacts<'a> {
-    /// Where the root file system will be mounted.
+    /// The mount point of the root file system.
     pub rootfs: &'a Path,
-    /// Holds `hosts`, `resolv.conf` and `hostname`.
+    /// The directory that holds `hosts`, `resolv.conf` and `hostname`.
     pub dir: &'a Path,
-    /// From the root of the cgroup hierarchy.
+    /// The cgroup path, relative to the root of the hierarchy.
     pub cgroup: &'a str,
     pub host: &'a HostFacts,
     /// Rust's name of this machine's architecture: "x86_64".
     pub architecture: &'a str,
 }
 
-/// A container ready to be made.
+/// An OCI spec, with the user and stop signal that the shim needs.
 #[derive(Debug)]
 pub(crate) struct Bundle {
     /// The OCI runtime configuration; `process.user` is root until resolved.
@@ -159,7 +157,7 @@ pub(crate) struct Bundle {
     pub stop_signal: i32,
 }
 
-/// Builds the runtime configuration. Refuses what cannot work with a sentence for the user.
+/// Builds the OCI spec. Rejects an invalid configuration with a user-facing error.
 pub(crate) fn build(
     image: &ImageProcess,
     config: &ContainerConfig,
@@ -231,7 +229,7 @@ pub(crate) fn build(
             "resources": resources(config)?,
             "maskedPaths": masked,
             "readonlyPaths": READONLY_PATHS,
-            // As Docker: a namespace of one's own needs no privilege for low ports and ping.
+            // As in Docker, low ports and ping need no privilege in a private network namespace.
             "sysctl": {
                 "net.ipv4.ip_unprivileged_port_start": "0",
                 "net.ipv4.ping_group_range": "0 2147483647",
@@ -246,7 +244,8 @@ pub(crate) fn build(
     })
 }
 
-/// Docker's rule: an entrypoint of the task discards the image's entrypoint and arguments.
+/// Merges entrypoint and arguments as Docker does: overriding the entrypoint also discards the
+/// image's arguments.
 fn args(
     image: &ImageProcess,
     command: &[String],
@@ -273,7 +272,8 @@ fn args(
     Ok(all)
 }
 
-/// The absolute path as it reads: `..` takes away the part before it, whether that is a link or not, as with Docker.
+/// Normalises an absolute path lexically, as Docker does: `..` removes the previous component even
+/// if it is a symlink.
 fn without_dots(path: &str) -> PathBuf {
     let mut plain = PathBuf::new();
     for part in Path::new(path).components() {
@@ -285,7 +285,7 @@ fn without_dots(path: &str) -> PathBuf {
     plain
 }
 
-/// Later entries win; a bare "KEY" takes a variable away.
+/// Merges the environment. Later entries win, and a bare "KEY" unsets the variable.
 fn env(
     image: &[String],
     task: &[String],
@@ -331,7 +331,7 @@ fn resources(config: &ContainerConfig) -> Result<Value, RuntimeError> {
     Ok(resources)
 }
 
-/// The limits of memory, processors and processes, as in `linux.resources`.
+/// Converts the memory, CPU and PID limits to the format of `linux.resources`.
 pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<Value, RuntimeError> {
     let limits = wanted.limits.unwrap_or_default();
     let mut resources = json!({});
@@ -341,7 +341,7 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<Value, RuntimeErro
         ));
     }
     if limits.memory_bytes > 0 {
-        // Docker's least: with less a process cannot even start.
+        // Docker's minimum: a process cannot even start with less.
         if limits.memory_bytes < 6 << 20 {
             return Err(RuntimeError::InvalidConfig(
                 "Minimum memory limit allowed is 6MB".into(),
@@ -351,7 +351,7 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<Value, RuntimeErro
     }
     if limits.nano_cpus > 0 {
         let quota = i128::from(limits.nano_cpus) * i128::from(CPU_PERIOD_MICROS) / 1_000_000_000;
-        // The kernel's least is a millisecond of CPU per period.
+        // The kernel's minimum quota is one millisecond per period.
         let quota = i64::try_from(quota).unwrap_or(i64::MAX).max(1000);
         resources["cpu"] = json!({ "quota": quota, "period": CPU_PERIOD_MICROS });
     }
@@ -361,7 +361,8 @@ pub(crate) fn limits(wanted: &ResourceRequirements) -> Result<Value, RuntimeErro
     Ok(resources)
 }
 
-/// The harmless ones every container has; making others is allowed, opening them is not.
+/// Returns the default device rules. Containers may use the harmless standard devices, and may
+/// create but not open other device nodes.
 fn devices() -> Vec<Value> {
     let mut devices = vec![
         json!({ "allow": false, "access": "rwm" }),
@@ -388,7 +389,7 @@ fn devices() -> Vec<Value> {
     devices
 }
 
-/// "SIGTERM", "TERM", "15", "RTMIN+3".
+/// Parses a signal name or number, such as "SIGTERM", "TERM", "15" or "RTMIN+3".
 pub(crate) fn parse_signal(text: &str) -> Option<i32> {
     let upper = text.to_ascii_uppercase();
     if let Ok(number) = upper.parse::<i32>() {
@@ -411,7 +412,7 @@ pub(crate) fn parse_signal(text: &str) -> Option<i32> {
         };
         return (0..=30).contains(&offset).then_some(64 - offset);
     }
-    // Older names of the same.
+    // Legacy aliases.
     let bare = match bare {
         "CLD" => "CHLD",
         "IOT" => "ABRT",

@@ -1,10 +1,11 @@
-//! The capabilities of a container: Docker's, unless the task asks for others.
+//! Computes a container's capabilities from Docker's defaults and the user's additions and
+//! removals.
 
 use std::collections::BTreeSet;
 
 use crate::runtime::RuntimeError;
 
-/// What Docker gives to a container that asks for nothing.
+/// Docker's default capabilities.
 const DEFAULT: [&str; 14] = [
     "CAP_AUDIT_WRITE",
     "CAP_CHOWN",
@@ -22,7 +23,7 @@ const DEFAULT: [&str; 14] = [
     "CAP_SYS_CHROOT",
 ];
 
-/// Every capability there is, each at its number: what a name may be.
+/// All known capabilities, indexed by number.
 pub(super) const ALL: [&str; 41] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -67,8 +68,9 @@ pub(super) const ALL: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// Docker's defaults without `drop`, then with `add`; "ALL" stands for all.
-/// `held` are those that the node can give: "ALL" means these, and of Docker's default those are given.
+/// Returns Docker's default capabilities minus `drop` plus `add`. `held` is the bit mask of
+/// capabilities that the node can grant: adding "ALL" means those, and the defaults are limited to
+/// them.
 pub(crate) fn capabilities(
     add: &[String],
     drop: &[String],
@@ -98,7 +100,7 @@ pub(crate) fn capabilities(
     let (drop_all, drop) = parse(drop)?;
     if let Some(name) = add.difference(&held).next() {
         return Err(RuntimeError::InvalidConfig(format!(
-            "capability {name} cannot be given on this node: swarmd does not have it"
+            "capability {name} cannot be granted on this node: swarmd does not have it"
         )));
     }
     let mut set: BTreeSet<&'static str> = match (add_all, drop_all) {

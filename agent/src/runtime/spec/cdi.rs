@@ -1,7 +1,9 @@
-//! Devices that their makers describe by name in the Container Device Interface: "nvidia.com/gpu=all".
+//! Container Device Interface (CDI) support, for devices requested by name, such as
+//! "nvidia.com/gpu=all".
 //!
-//! Such a description says what a container needs beside the device itself: libraries, variables, programs that run
-//! when it is made. They are files on the node; NVIDIA's are written by `nvidia-ctk cdi generate`.
+//! A vendor's CDI spec lists what a container needs besides the device nodes: libraries,
+//! environment variables and hooks. The specs are files on the node; `nvidia-ctk cdi generate`
+//! writes NVIDIA's.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,19 +11,19 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Where descriptions are if nobody says otherwise; those of the later one count.
+/// The default CDI spec directories. The later directory takes precedence.
 pub(crate) const DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
-/// Greatest length of a description, in bytes.
+/// Maximum size of a CDI spec file, in bytes.
 const LENGTH_MAX: u64 = 8 << 20;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Description {
-    /// "nvidia.com/gpu"
+    /// The device class, such as "nvidia.com/gpu".
     kind: String,
     devices: Vec<Device>,
-    /// For whoever has one of the devices.
+    /// Edits for every container that uses any of these devices.
     container_edits: Edits,
 }
 
@@ -32,11 +34,11 @@ struct Device {
     container_edits: Edits,
 }
 
-/// What changes in a container.
+/// The changes that a CDI spec makes to a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Edits {
-    /// "KEY=value"
+    /// Environment variables as "KEY=value".
     pub env: Vec<String>,
     pub device_nodes: Vec<Node>,
     pub mounts: Vec<Mount>,
@@ -49,9 +51,9 @@ pub(crate) struct Edits {
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Node {
     pub path: String,
-    /// Empty = the same path.
+    /// The path on the host; empty means the same as `path`.
     pub host_path: String,
-    /// Of "r", "w" and "m"; empty = all.
+    /// A subset of "rwm"; empty means all.
     pub permissions: String,
 }
 
@@ -75,7 +77,8 @@ pub(crate) struct Hook {
     pub timeout: Option<i64>,
 }
 
-/// The descriptions on this node. Blocking. What cannot be read is passed over with a warning: it may be another device's.
+/// Reads the CDI specs on this node. Skips an unreadable file with a warning, because it may
+/// describe an unrelated device. Blocking.
 pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
     let files = dirs.iter().filter_map(|dir| fs::read_dir(dir).ok());
     let mut paths: Vec<_> = files
@@ -93,7 +96,7 @@ pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
     let read = |path: &Path| -> Result<Description, String> {
         let length = fs::metadata(path).map_err(|err| err.to_string())?.len();
         if length > LENGTH_MAX {
-            return Err(format!("it has {length} bytes, which is too much"));
+            return Err(format!("{length} bytes exceed the limit of {LENGTH_MAX} bytes"));
         }
         let text = fs::read_to_string(path).map_err(|err| err.to_string())?;
         parse(&text)
@@ -103,28 +106,28 @@ pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
         match read(&path) {
             Ok(description) => found.push(description),
             Err(reason) => {
-                tracing::warn!(path = %path.display(), reason, "description of devices passed over")
+                tracing::warn!(path = %path.display(), reason, "skipping an invalid CDI spec")
             }
         }
     }
     found
 }
 
-/// Reads a description: JSON or YAML.
+/// Parses a CDI spec in JSON or YAML.
 fn parse(text: &str) -> Result<Description, String> {
     serde_saphyr::from_str(text).map_err(|err| err.to_string())
 }
 
-/// What whoever has a device like that called `name` takes, once, and what the device itself takes.
+/// Returns the edits for the device `name`: those common to its class, and its own.
 ///
 /// # Errors
-/// Nobody describes it; says which there are.
+/// Fails if no CDI spec defines the device. The message lists the available devices.
 pub(super) fn find<'a>(
     descriptions: &'a [Description],
     name: &str,
 ) -> Result<(&'a Edits, &'a Edits), String> {
     let (kind, device) = name.split_once('=').unwrap_or((name, ""));
-    // Later descriptions of the same device replace earlier ones.
+    // Later specs of the same device override earlier ones.
     let of_kind = descriptions.iter().rev().filter(|one| one.kind == kind);
     let mut found = of_kind.filter_map(|description| {
         let device = (description.devices.iter()).find(|one| one.name == device)?;
@@ -139,7 +142,7 @@ pub(super) fn find<'a>(
     });
     let known: Vec<_> = known.take(20).collect();
     Err(match known.as_slice() {
-        [] => "no file describes devices to this node; for NVIDIA's, \
+        [] => "this node has no CDI specs; for NVIDIA GPUs, \
                `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml` writes one"
             .to_owned(),
         known => format!("this node has {}", known.join(", ")),
@@ -147,7 +150,7 @@ pub(super) fn find<'a>(
 }
 
 impl Edits {
-    /// Adds what others take.
+    /// Appends the edits of `other`.
     pub fn extend(&mut self, other: &Self) {
         self.env.extend_from_slice(&other.env);
         self.device_nodes.extend_from_slice(&other.device_nodes);
@@ -156,7 +159,8 @@ impl Edits {
         self.groups.extend_from_slice(&other.groups);
     }
 
-    /// Changes a runtime configuration, but for the devices, which need their numbers on this host.
+    /// Applies the edits to an OCI spec, except for device nodes, whose numbers must be looked up
+    /// on the host.
     pub fn apply(&self, spec: &mut Value) {
         let mut push = |path: &[&str], value: Value| {
             let mut at = &mut *spec;
@@ -221,7 +225,7 @@ containerEdits:
 "#;
 
     #[test]
-    fn a_device_is_found_by_name_with_all_that_belongs_to_it() {
+    fn a_device_is_found_by_name_with_all_its_edits() {
         let known = [parse(NVIDIA).unwrap()];
         let (common, own) = find(&known, "nvidia.com/gpu=all").unwrap();
         let mut edits = common.clone();
@@ -242,7 +246,7 @@ containerEdits:
     }
 
     #[test]
-    fn a_device_that_nobody_describes_is_said_with_those_there_are() {
+    fn the_error_for_an_unknown_device_lists_the_available_ones() {
         let known = [parse(NVIDIA).unwrap()];
         let error = find(&known, "nvidia.com/gpu=7").unwrap_err();
         assert_eq!(error, "this node has nvidia.com/gpu=0, nvidia.com/gpu=all");

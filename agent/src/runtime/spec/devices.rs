@@ -1,8 +1,9 @@
-//! Which devices a container's processes may open and make, on hosts with only the unified cgroup hierarchy.
+//! Restricts a container's device access on hosts with only cgroup v2.
 //!
-//! There the kernel asks a program that is attached to the control group, and libcontainer attaches one only
-//! together with libbpf. Without it a container could make a node for the host's disk and read it. `crun` and `runc`
-//! do this themselves, as libcontainer does in the old hierarchies. Touches the kernel's BPF interface only.
+//! In cgroup v2, an eBPF program attached to the cgroup controls device access, and libcontainer
+//! attaches one only if it is built with libbpf. Without such a program, a container could create a
+//! node for the host's disk and read it. `crun` and `runc` handle this themselves, as libcontainer
+//! does for cgroup v1. Touches only the kernel's BPF interface.
 
 use std::fs::File;
 use std::io;
@@ -14,31 +15,31 @@ use serde_json::Value;
 
 use crate::bpf::{self, Register, instruction};
 
-/// A rule of an OCI runtime configuration (`linux.resources.devices`). Later ones win.
+/// A device rule from `linux.resources.devices` of an OCI spec. Later rules win.
 #[derive(Debug, Deserialize)]
 struct Rule {
     allow: bool,
-    /// "c", "b"; "a" or nothing for both.
+    /// "c" or "b"; "a" or `None` matches both.
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(default)]
     major: Option<i64>,
     #[serde(default)]
     minor: Option<i64>,
-    /// Letters of "rwm": reading, writing, making a node. Nothing means all.
+    /// A subset of "rwm" (read, write, mknod). `None` means all.
     #[serde(default)]
     access: Option<String>,
 }
 
-/// Restricts the processes of the control group in this directory to what the rules allow.
+/// Restricts the cgroup at the directory `group` to the devices that `rules` allow.
 pub(crate) fn restrict(group: &Path, rules: &Value) -> Result<(), String> {
     let rules: Vec<Rule> =
-        Deserialize::deserialize(rules).map_err(|err| format!("rules for devices: {err}"))?;
+        Deserialize::deserialize(rules).map_err(|err| format!("invalid device rules: {err}"))?;
     let failed = |err: io::Error| format!("restrict devices in {}: {err}", group.display());
     attach(group, &program(&rules)).map_err(failed)
 }
 
-// Register 1 has the question.
+// Register 1 holds the context pointer.
 const KIND: Register = 2;
 const ACCESS: Register = 3;
 const MAJOR: Register = 4;
@@ -56,21 +57,22 @@ fn and(to: Register, value: i32) -> u64 {
     instruction(0x54, to, 0, 0, value)
 }
 
-/// Goes on that many instructions later unless the register has the value.
+/// Emits a jump over `count` instructions unless `register` equals `value`.
 fn skip_unless(register: Register, value: i32, count: i16) -> u64 {
     instruction(0x55, register, 0, count, value)
 }
 
-fn answer(allow: bool) -> [u64; 2] {
+fn verdict(allow: bool) -> [u64; 2] {
     [
         instruction(0xb4, 0, 0, 0, i32::from(allow)),
         instruction(0x95, 0, 0, 0, 0),
     ]
 }
 
-/// Answers by the last rule that is about the device and what is to be done with it; "no" if there is none.
+/// Compiles `rules` to eBPF. The last rule that matches the device and access type decides; the
+/// default is to deny.
 fn program(rules: &[Rule]) -> Vec<u64> {
-    // struct bpf_cgroup_dev_ctx: access and kind in one number, major, minor.
+    // struct bpf_cgroup_dev_ctx: access and device type packed in one word, then major and minor.
     let mut program = vec![
         load(KIND, 0),
         copy(ACCESS, KIND),
@@ -89,7 +91,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
         let bits = [('m', 1), ('r', 2), ('w', 4)];
         let bits = bits.iter().filter(|(letter, _)| access.contains(*letter));
         let bits: i32 = bits.map(|(_, bit)| bit).sum();
-        // Negative ones stand for all.
+        // A negative number matches all devices.
         let number = |wanted: Option<i64>| i32::try_from(wanted?).ok().filter(|it| *it >= 0);
         let equal: Vec<(Register, i32)> = [
             (KIND, kind),
@@ -99,30 +101,33 @@ fn program(rules: &[Rule]) -> Vec<u64> {
         .into_iter()
         .filter_map(|(register, value)| Some((register, value?)))
         .collect();
-        // Each test that fails goes on behind the answer, which the last five instructions are.
+        // A failed comparison jumps past the rule's last five instructions, which check the access
+        // type and return the verdict.
         for (number, (register, value)) in equal.iter().enumerate() {
             let rest = (equal.len() - 1 - number) as i16;
             program.push(skip_unless(*register, *value, rest + 5));
         }
         program.push(copy(1, ACCESS));
         match rule.allow {
-            // All that is wanted must be allowed, and one thing that is denied is enough.
+            // An allow rule must cover every requested access; a deny rule matches if it covers
+            // any.
             true => program.extend([and(1, !bits), skip_unless(1, 0, 2)]),
             false => program.extend([and(1, bits), instruction(0x15, 1, 0, 2, 0)]),
         }
-        program.extend(answer(rule.allow));
+        program.extend(verdict(rule.allow));
     }
-    program.extend(answer(false));
+    program.extend(verdict(false));
     program
 }
 
 const PROG_ATTACH: i32 = 8;
 const TYPE_CGROUP_DEVICE: u32 = 15;
 const ATTACH_CGROUP_DEVICE: u32 = 6;
-/// Others, such as systemd, may have programs there too; all must agree.
+/// Coexist with programs attached by others, such as systemd. Access needs approval from all of
+/// them.
 const ALLOW_MULTI: u32 = 2;
 
-/// The beginning of the kernel's `union bpf_attr` for [`PROG_ATTACH`].
+/// The prefix of the kernel's `union bpf_attr` for [`PROG_ATTACH`].
 #[repr(C)]
 struct Attach {
     target: u32,
@@ -134,7 +139,7 @@ struct Attach {
 fn attach(group: &Path, program: &[u64]) -> io::Result<()> {
     let group = File::open(group)?;
     let loaded = bpf::load(TYPE_CGROUP_DEVICE, program)?;
-    // From now on it belongs to the group and ends with it.
+    // Once attached, the program lives as long as the cgroup.
     bpf::call(
         PROG_ATTACH,
         &Attach {
@@ -152,7 +157,7 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// A control group in the unified hierarchy, wherever the host has it.
+    /// A temporary cgroup in the v2 hierarchy, wherever that is mounted.
     struct Group(std::path::PathBuf);
 
     impl Group {
@@ -198,16 +203,16 @@ mod tests {
             may mknod disk b 7 0; may mknod memory c 1 1; may sh -c ': < disk'
         "#;
         let mut shell = Command::new("sh");
-        let said = shell.arg("-c").arg(script).arg(&group.0).arg(dir.path());
-        let said = said.output().unwrap();
-        let text = String::from_utf8_lossy(&said.stdout);
+        let output = shell.arg("-c").arg(script).arg(&group.0).arg(dir.path());
+        let output = output.output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
         let words: Vec<&str> = text.split_whitespace().collect();
         assert_eq!(
             words,
             [
                 "yes", "yes", "yes", "no", "yes", "no", "no", "yes", "no", "no"
             ],
-            "{said:?}"
+            "{output:?}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What this machine and this process can give to containers.
+//! Host properties that affect containers: limits, capabilities and devices.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,17 +14,17 @@ use swarm_proto::v1::{HostDevice, HostOptions};
 use super::cdi::{self, Edits};
 use crate::runtime::RuntimeError;
 
-/// Read when the runtime is opened.
+/// Properties of the host and of this process, read once when the runtime opens.
 #[derive(Clone, Debug)]
 pub(crate) struct HostFacts {
     /// Soft and hard limit of open files that swarmd was started with. Containers get the same.
     pub open_files: (u64, u64),
-    /// The capabilities of this process, a bit for each by its number.
+    /// The effective capabilities of this process, as a bit mask.
     pub capabilities: u64,
-    /// How readily the kernel kills containers for memory: 0 as for any program, whatever swarmd has, unless
-    /// it has more and may not lower it.
+    /// The OOM score adjustment for containers. It is 0 regardless of swarmd's own, unless swarmd's
+    /// is higher and swarmd lacks the privilege to lower it.
     pub oom_score_adj: i32,
-    /// Paths below /sys that could reveal what the processors do; other machines have others.
+    /// Host-specific paths under /sys to mask, because they could leak CPU activity.
     pub masked: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ impl HostFacts {
         let capabilities = capabilities().map_err(failed)?;
         Ok(Self {
             open_files: open_files()
-                .map_err(|err| failed(format!("limit of open files: {err}")))?,
+                .map_err(|err| failed(format!("raise the open file limit: {err}")))?,
             capabilities,
             oom_score_adj: oom_score_adj(capabilities),
             masked: thermal_paths(),
@@ -45,11 +45,12 @@ impl HostFacts {
     }
 }
 
-/// The devices of this host that somebody gives to a container, as an OCI runtime configuration has them, with `access`, and
-/// what else those take that were asked for by name. `descriptions`: directories of what devices with names are.
+/// Resolves the host devices that a container requests. Returns them in OCI format with an extra
+/// `access` field, together with the edits for CDI devices. `descriptions` lists the CDI spec
+/// directories. Blocking.
 ///
 /// # Errors
-/// One of them is not there, or is no device. Blocking.
+/// Fails if a device does not exist or is not a device node.
 pub(crate) fn devices(
     options: &HostOptions,
     descriptions: &[PathBuf],
@@ -96,7 +97,7 @@ pub(crate) fn devices(
             return Err(refused("not a device node".into()));
         }
     }
-    // The last one at a path counts.
+    // If several devices have the same path, the last one wins.
     let mut seen = BTreeSet::new();
     found.reverse();
     found.retain(|device: &Value| seen.insert(device["path"].as_str().map(str::to_owned)));
@@ -104,7 +105,7 @@ pub(crate) fn devices(
     Ok((found, named))
 }
 
-/// Those that their makers describe.
+/// Resolves CDI devices, appends their nodes to `found`, and returns their edits.
 fn by_name(
     wanted: &[&HostDevice],
     descriptions: &[PathBuf],
@@ -136,12 +137,13 @@ fn by_name(
         };
         let meta = fs::metadata(on_host).map_err(|err| refused(on_host, err.to_string()))?;
         let device = device(Path::new(&node.path), &meta, access);
-        found.push(device.ok_or_else(|| refused(on_host, "it is something else".to_owned()))?);
+        found.push(device.ok_or_else(|| refused(on_host, "not a device node".to_owned()))?);
     }
     Ok(edits)
 }
 
-/// Those in a directory and below it. What every container has of its own is left out.
+/// Collects the devices below `from` recursively, except for the standard ones that every container
+/// gets.
 fn devices_below(from: &Path, to: &Path, access: &str, depth: u32, found: &mut Vec<Value>) {
     const OWN: [&str; 15] = [
         "pts", "shm", "fd", "mqueue", "console", "null", "zero", "full", "random", "urandom",
@@ -181,7 +183,8 @@ fn device(path: &Path, meta: &fs::Metadata, access: &str) -> Option<Value> {
     }))
 }
 
-/// The limits that this process had first. From then on it may open as many files as it is allowed to.
+/// Returns the process's original open-file limits. The first call also raises the soft limit to
+/// the hard limit.
 fn open_files() -> nix::Result<(u64, u64)> {
     static FIRST: OnceLock<(u64, u64)> = OnceLock::new();
     if let Some(first) = FIRST.get() {
@@ -193,13 +196,13 @@ fn open_files() -> nix::Result<(u64, u64)> {
     Ok(first)
 }
 
-/// Those of this process, a bit for each by its number.
+/// Returns the effective capabilities of this process, as a bit mask.
 pub(crate) fn capabilities() -> Result<u64, String> {
     let path = "/proc/self/status";
     let status = fs::read_to_string(path).map_err(|err| format!("read {path}: {err}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let bits = line.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    bits.ok_or_else(|| format!("{path} does not say which capabilities this process has"))
+    bits.ok_or_else(|| format!("{path} has no valid CapEff line"))
 }
 
 fn oom_score_adj(capabilities: u64) -> i32 {

@@ -1,4 +1,4 @@
-//! Which file systems a container has and where, in the words of an OCI runtime configuration. Pure.
+//! Builds the mount list of a container's OCI spec. Pure.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -7,7 +7,7 @@ use swarm_proto::v1::{Mount, MountType};
 
 use crate::runtime::RuntimeError;
 
-/// What every container has: where, type, source, options.
+/// The default mounts of every container, as (target, type, source, options).
 const DEFAULT: [(&str, &str, &str, &[&str]); 7] = [
     ("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),
     (
@@ -61,7 +61,7 @@ pub(crate) fn default_at(target: &str) -> Option<Value> {
     Some(json!({ "destination": target, "type": kind, "source": source, "options": options }))
 }
 
-/// A secret or config, which the shim has at `source`.
+/// Returns the mount for a secret or config that the shim stores at `source`.
 pub(crate) fn file(source: &Path, target: &str) -> Value {
     json!({
         "destination": target,
@@ -71,8 +71,8 @@ pub(crate) fn file(source: &Path, target: &str) -> Value {
     })
 }
 
-/// The mounts in the order in which they are made. `dir` holds `hosts`, `resolv.conf` and `hostname`, which are
-/// as writable as the container's root.
+/// Returns the container's mounts in mount order. `dir` holds `hosts`, `resolv.conf` and
+/// `hostname`, which are read-only if the container's root is.
 pub(crate) fn build(
     wanted: &[Mount],
     dir: &Path,
@@ -80,13 +80,13 @@ pub(crate) fn build(
 ) -> Result<Vec<Value>, RuntimeError> {
     let mut mounts: Vec<(PathBuf, Value)> = Vec::new();
     let mut add = |target: &Path, kind: &str, source: &str, options: &[&str]| {
-        // A mount of the task takes the place of one that everybody has.
+        // A user's mount replaces a default mount at the same target.
         mounts.retain(|(other, _)| other != target);
         let mount =
             json!({ "destination": target, "type": kind, "source": source, "options": options });
         mounts.push((target.to_owned(), mount));
     };
-    // A directory that is bound at /dev brings its own contents: no mount point is created in it.
+    // A directory bind-mounted at /dev has its own contents, so create no mount points in it.
     let is_dev = |mount: &Mount| Path::new(&mount.target) == Path::new("/dev");
     let binds_dev = (wanted.iter()).any(|mount| mount.r#type() == MountType::Bind && is_dev(mount));
     for (target, kind, source, options) in DEFAULT {
@@ -137,7 +137,7 @@ pub(crate) fn build(
         }
         targets.push(target);
     }
-    // A mount inside another one comes after it: /etc of the task does not hide our /etc/hosts.
+    // Mount parents before children, so that a user's /etc does not hide the runtime's /etc/hosts.
     mounts.sort_by_key(|(target, _)| target.components().count());
     Ok(mounts.into_iter().map(|(_, mount)| mount).collect())
 }
@@ -158,7 +158,7 @@ fn bind_options(wanted: &Mount) -> Result<[&str; 3], RuntimeError> {
             )));
         }
     };
-    // With all that is mounted below the source, if nothing else is said.
+    // By default, include the mounts below the source.
     let bind = match wanted.bind_recursive.as_str() {
         "disabled" => "bind",
         _ => "rbind",
@@ -187,7 +187,8 @@ fn tmpfs_options(wanted: &Mount) -> Vec<String> {
     options
 }
 
-/// The path without doubled and trailing slashes, if it is absolute, without `..` and NUL.
+/// Removes duplicate and trailing slashes. Returns `None` if the path is relative or contains `..`
+/// or NUL.
 fn plain_absolute(path: &str) -> Option<PathBuf> {
     let climbs = |part: Component<'_>| part == Component::ParentDir;
     let bad = !path.starts_with('/') || path.contains('\0');
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_mounted_is_refused() {
+    fn invalid_mount_targets_are_refused() {
         for bad in ["", "relative", "/", "//", "/a/../b", "/a\0"] {
             let refused = build(&[mount(MountType::Tmpfs, bad)], Path::new("/c"), false);
             assert!(refused.unwrap_err().is_fatal(), "{bad}");
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_writes_for_a_container_is_as_writable_as_its_root() {
+    fn etc_hosts_is_read_only_if_the_root_is() {
         for (read_only, option) in [(false, "rw"), (true, "ro")] {
             let mounts = build(&[], Path::new("/c"), read_only).unwrap();
             let hosts = mounts.iter().find(|m| m["destination"] == "/etc/hosts");
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_bind_is_so_all_the_way_down() {
+    fn a_read_only_bind_is_recursively_read_only() {
         let mounts = build(&[mount(MountType::Bind, "/data")], Path::new("/c"), false).unwrap();
         let data = mounts.iter().find(|mount| mount["destination"] == "/data");
         assert_eq!(

@@ -1,6 +1,8 @@
-//! What a person lets a container have of its host, in the words of an OCI runtime configuration.
+//! Applies a container's host options (privileges, namespaces, devices, sysctls, limits) to its OCI
+//! spec.
 //!
-//! Pure: what has to be asked of the host is in [`HostSide`]. Errors are Docker's sentences, which people search for.
+//! Pure: values that must be looked up on the host are passed in [`HostResources`]. Errors use
+//! Docker's wording, which users search for.
 
 use serde_json::{Value, json};
 use swarm_proto::host::ULIMITS;
@@ -12,16 +14,16 @@ use super::host::HostFacts;
 use super::seccomp::Filter;
 use crate::runtime::{ContainerConfig, RuntimeError};
 
-/// What the host says to a container's options.
+/// The host resources that a container's options refer to.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct HostSide {
-    /// First process of the container whose process IDs it shares.
+pub(crate) struct HostResources {
+    /// The init PID of the container whose PID namespace is shared.
     pub pid_of: Option<i32>,
-    /// First process of the container whose shared memory it shares.
+    /// The init PID of the container whose IPC namespace is shared.
     pub ipc_of: Option<i32>,
-    /// Devices that it gets, as an OCI runtime configuration has them.
+    /// The devices to add, in OCI format.
     pub devices: Vec<Value>,
-    /// What else some of them take.
+    /// The edits that CDI devices require.
     pub edits: Edits,
 }
 
@@ -29,19 +31,19 @@ fn refused(reason: String) -> RuntimeError {
     RuntimeError::InvalidConfig(reason)
 }
 
-/// Whose processes, shared memory and so on a container sees.
+/// The sharing mode of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sharing<'a> {
     Own,
     Host,
-    /// Of the container with this ID.
+    /// Shared with the container that has this ID.
     Container(&'a str),
-    /// Its own, and no shared memory.
+    /// A private IPC namespace without `/dev/shm`.
     Nothing,
 }
 
 impl<'a> Sharing<'a> {
-    /// `what`: "PID", for the sentence.
+    /// Parses a mode. `what` names the namespace, such as "PID".
     pub fn parse(what: &str, mode: &'a str) -> Result<Self, RuntimeError> {
         match mode {
             "" | "private" | "shareable" => Ok(Self::Own),
@@ -57,13 +59,13 @@ impl<'a> Sharing<'a> {
     }
 }
 
-/// Changes a runtime configuration that is as every container has it. `shm` is where the shared memory of another container
-/// will be mounted on this node, if it has that.
+/// Applies the host options to the base OCI spec. `shm` is the host path at which another
+/// container's `/dev/shm` will be staged, if it is shared.
 pub(crate) fn apply(
     spec: &mut Value,
     config: &ContainerConfig,
     host: &HostFacts,
-    side: &HostSide,
+    side: &HostResources,
     shm: &str,
 ) -> Result<(), RuntimeError> {
     let options = &config.host;
@@ -94,7 +96,7 @@ pub(crate) fn apply(
             }
         }
     }
-    // What somebody asks for by name counts for a privileged container, too.
+    // Explicit security options also apply to a privileged container.
     security(spec, options)?;
     sysctls(spec, config)?;
     ulimits(spec, options)?;
@@ -124,11 +126,11 @@ pub(crate) fn apply(
 fn namespaces(
     spec: &mut Value,
     config: &ContainerConfig,
-    side: &HostSide,
+    side: &HostResources,
 ) -> Result<(), RuntimeError> {
     let options = &config.host;
     let own = spec["linux"]["namespaces"].as_array_mut();
-    let own = own.expect("the caller has made them");
+    let own = own.expect("the base spec contains this list");
     let mut share = |kind: &str, sharing: Sharing<'_>, with: Option<i32>| match sharing {
         Sharing::Own | Sharing::Nothing => Ok(()),
         Sharing::Host => {
@@ -165,7 +167,7 @@ fn namespaces(
         share("network", Sharing::Host, None)?;
     }
     if uts == Sharing::Host {
-        // They would be the host's from now on.
+        // Setting either would change it on the host.
         if !options.domainname.is_empty() || !config.spec.hostname.is_empty() {
             return Err(refused(
                 "conflicting options: hostname and the UTS mode".into(),
@@ -186,8 +188,8 @@ fn shared_memory(
         return Err(refused("SHM size can not be less than 0".into()));
     }
     let mounts = spec["mounts"].as_array_mut();
-    let mounts = mounts.expect("the caller has made them");
-    // A mount of the person's own takes its place.
+    let mounts = mounts.expect("the base spec contains this list");
+    // A user's mount at /dev/shm has replaced the default.
     let is_default = |mount: &Value| mount["destination"] == "/dev/shm" && mount["source"] == "shm";
     let Some(at) = mounts.iter().position(is_default) else {
         return Ok(());
@@ -201,15 +203,15 @@ fn shared_memory(
         Sharing::Own => {}
         Sharing::Nothing => drop(mounts.remove(at)),
         Sharing::Container(_) => mounts[at] = bind(shm, "/dev/shm"),
-        // Queues are mounted anew: those of the namespace are in there.
+        // /dev/mqueue needs no bind mount: a new mqueue mount shows the namespace's queues.
         Sharing::Host => mounts[at] = bind("/dev/shm", "/dev/shm"),
     }
     Ok(())
 }
 
-fn devices(spec: &mut Value, options: &HostOptions, side: &HostSide) -> Result<(), RuntimeError> {
+fn devices(spec: &mut Value, options: &HostOptions, side: &HostResources) -> Result<(), RuntimeError> {
     let rules = spec["linux"]["resources"]["devices"].as_array_mut();
-    let rules = rules.expect("the caller has made them");
+    let rules = rules.expect("the base spec contains this list");
     if options.privileged {
         *rules = vec![json!({ "allow": true, "access": "rwm" })];
     }
@@ -238,7 +240,7 @@ fn devices(spec: &mut Value, options: &HostOptions, side: &HostSide) -> Result<(
     Ok(())
 }
 
-/// "c 1:3 rwm", "a *:* rwm".
+/// Parses a device cgroup rule, such as "c 1:3 rwm" or "a *:* rwm".
 fn device_rule(rule: &str) -> Option<Value> {
     let mut words = rule.split(' ');
     let (kind, numbers, access) = (words.next()?, words.next()?, words.next()?);
@@ -258,7 +260,7 @@ fn device_rule(rule: &str) -> Option<Value> {
     Some(rule)
 }
 
-/// What a security option says, by its name: "apparmor=x" and "apparmor:x".
+/// Returns the value of the security option `name`, written as "apparmor=x" or "apparmor:x".
 pub(crate) fn security_option<'a>(options: &'a HostOptions, name: &str) -> Option<&'a str> {
     let mut all = options.security_options.iter().rev();
     all.find_map(|option| option.strip_prefix(name)?.strip_prefix(['=', ':']))
@@ -285,7 +287,8 @@ fn security(spec: &mut Value, options: &HostOptions) -> Result<(), RuntimeError>
                 spec["linux"]["maskedPaths"] = json!([]);
                 spec["linux"]["readonlyPaths"] = json!([]);
             }
-            // Where the kernel has neither, both mean nothing, as with Docker. The caller knows of AppArmor.
+            // As in Docker, both are ignored if the kernel lacks the feature. The caller handles
+            // AppArmor.
             ("apparmor" | "label", value) if !value.is_empty() => {}
             _ => return Err(refused(format!("invalid --security-opt: {option:?}"))),
         }
@@ -293,7 +296,7 @@ fn security(spec: &mut Value, options: &HostOptions) -> Result<(), RuntimeError>
     Ok(())
 }
 
-/// Only what a namespace of the container's own has: everything else is the host's.
+/// Applies sysctls. Only namespaced ones are allowed, because the others would affect the host.
 fn sysctls(spec: &mut Value, config: &ContainerConfig) -> Result<(), RuntimeError> {
     const IPC: [&str; 8] = [
         "kernel.msgmax",
@@ -332,7 +335,7 @@ fn sysctls(spec: &mut Value, config: &ContainerConfig) -> Result<(), RuntimeErro
 
 fn ulimits(spec: &mut Value, options: &HostOptions) -> Result<(), RuntimeError> {
     let limits = spec["process"]["rlimits"].as_array_mut();
-    let limits = limits.expect("the caller has made them");
+    let limits = limits.expect("the base spec contains this list");
     for limit in &options.ulimits {
         if !ULIMITS.contains(&limit.name.as_str()) {
             return Err(refused(format!("invalid ulimit type: {}", limit.name)));
@@ -352,7 +355,8 @@ fn ulimits(spec: &mut Value, options: &HostOptions) -> Result<(), RuntimeError> 
     Ok(())
 }
 
-/// The limits beyond memory and processors, as in `linux.resources`. `basic`: those.
+/// Converts the advanced CPU, memory and block I/O limits to the format of `linux.resources`.
+/// `basic` holds the plain memory and CPU limits, for validation.
 pub(crate) fn resources(
     limits: &CpuMemoryOptions,
     basic: Option<&Resources>,
@@ -420,7 +424,8 @@ pub(crate) fn resources(
     Ok(resources)
 }
 
-/// Bytes of swap that a container may use beside its memory; `None` = any. As much as memory unless somebody says more.
+/// Returns the swap that a container may use in addition to its memory, in bytes; `None` means
+/// unlimited. Defaults to the memory limit.
 pub(crate) fn swap(
     limits: Option<&CpuMemoryOptions>,
     basic: Option<&Resources>,

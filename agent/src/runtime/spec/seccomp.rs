@@ -1,5 +1,4 @@
-//! Which system calls a container may make: Docker's default profile, as an OCI runtime reads it
-//! and as the kernel takes it.
+//! Seccomp filters: builds Docker's default profile in OCI format, compiles it to BPF and loads it.
 
 mod profile;
 
@@ -14,7 +13,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The file in `data/`: Docker's default profile, grouped by what an entry depends on.
+/// The format of `data/seccomp.json`: Docker's default profile, grouped by the condition of each
+/// entry.
 #[derive(Deserialize)]
 struct Profile {
     default_errno: i32,
@@ -32,10 +32,10 @@ struct Architecture {
     allow: Vec<String>,
 }
 
-/// In place of a program for a container that may make all system calls.
+/// The placeholder that replaces the BPF program for a container without a seccomp filter.
 pub(crate) const UNCONFINED: &[u8] = b"unconfined";
 
-/// A filter in the words of an OCI runtime configuration.
+/// A seccomp filter in OCI format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Filter {
@@ -72,7 +72,7 @@ enum Action {
     Log,
 }
 
-/// What an argument of the call must be.
+/// A condition on a syscall argument.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Argument {
@@ -97,7 +97,7 @@ enum Comparison {
     GreaterOrEqual,
     #[serde(rename = "SCMP_CMP_GT")]
     Greater,
-    /// Of the bits of `value` those of `value_two`.
+    /// The argument, masked with `value`, must equal `value_two`.
     #[serde(rename = "SCMP_CMP_MASKED_EQ")]
     MaskedEqual,
 }
@@ -131,7 +131,7 @@ impl Argument {
 }
 
 impl Filter {
-    /// For a container with these capabilities, on a machine of this architecture ("x86_64").
+    /// Builds the default filter for the given capabilities and architecture, such as "x86_64".
     pub(crate) fn new(capabilities: &BTreeSet<&'static str>, architecture: &str) -> Self {
         let profile: Profile = serde_json::from_str(include_str!("../data/seccomp.json"))
             .expect("the profile is part of the program and a test parses it");
@@ -164,8 +164,8 @@ impl Filter {
             ..rule("", Vec::new())
         }];
         if !capabilities.contains("CAP_SYS_ADMIN") {
-            // New processes, but no new namespaces. clone3 hides its flags in memory:
-            // ENOSYS makes libraries fall back to clone.
+            // Allow new processes but not new namespaces. Seccomp cannot inspect clone3's flags,
+            // which are in memory, so return ENOSYS to make libraries fall back to clone.
             let none = argument(Comparison::MaskedEqual, profile.namespace_flags);
             syscalls.push(rule("clone", vec![none]));
             syscalls.push(Rule {
@@ -193,15 +193,15 @@ impl Filter {
         }
     }
 
-    /// The same as a program of the kernel's (classic BPF). Takes milliseconds.
+    /// Compiles the filter to classic BPF, which takes milliseconds.
     ///
     /// # Errors
-    /// What this machine's libseccomp has refused.
+    /// Fails if this machine's libseccomp rejects the filter.
     pub(crate) fn compile(&self) -> Result<Vec<u8>, String> {
         let program = self.compiled();
         let program = program.map_err(|err| format!("compile the seccomp filter: {err}"))?;
         let file = memfd_create("seccomp", MFdFlags::MFD_CLOEXEC);
-        let mut file = File::from(file.map_err(|err| format!("make a file in memory: {err}"))?);
+        let mut file = File::from(file.map_err(|err| format!("create memfd: {err}"))?);
         let exported = program.export_bpf(&file);
         exported.map_err(|err| format!("compile the seccomp filter: {err}"))?;
         let mut bytes = Vec::new();
@@ -219,19 +219,20 @@ impl Filter {
         }
         for rule in &self.syscalls {
             let action = rule.action.compiled(rule.errno_ret);
-            // It says nothing, which the library takes for an error.
+            // libseccomp rejects a rule whose action equals the default.
             if action == default {
                 continue;
             }
             let args: Vec<ScmpArgCompare> = rule.args.iter().map(Argument::compiled).collect();
             let places: BTreeSet<u32> = rule.args.iter().map(|argument| argument.index).collect();
-            // The library takes one condition for each argument: several are as many rules, as with other runtimes.
+            // libseccomp allows one condition per argument. Like other runtimes, turn several into
+            // separate rules.
             let all: Vec<&[ScmpArgCompare]> = match places.len() < args.len() {
                 true => args.chunks(1).collect(),
                 false => vec![&args],
             };
             for name in &rule.names {
-                // One that this machine has not heard of is as those that are not named.
+                // A syscall that libseccomp does not know gets the default action.
                 let Ok(call) = ScmpSyscall::from_name(name) else {
                     continue;
                 };
@@ -244,10 +245,10 @@ impl Filter {
     }
 }
 
-/// All numbers of 32 bits but the `denied` ones, as blocks: each a mask, and what the bits of the mask must be.
+/// Covers all 32-bit values except `denied` with (mask, value) pairs.
 ///
-/// The rules of a call are joined by "or", so each may allow only what none denies. The kernel looks at the lower
-/// half of the argument alone, and so do the masks.
+/// The rules for one syscall are ORed, so no rule may match a denied value. The kernel uses only
+/// the lower 32 bits of the argument, and so do the masks.
 fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
     let mut blocks = Vec::new();
     let mut rest = vec![(0, 0)];
@@ -255,7 +256,7 @@ fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
         if !denied.iter().any(|denied| denied & mask == value) {
             blocks.push((mask, value));
         } else if mask != u64::from(u32::MAX) {
-            // Into halves, by the highest bit that is still open.
+            // Split the range in half at the highest unmasked bit.
             let bit = 1 << (31 - mask.count_ones());
             rest.extend([(mask | bit, value), (mask | bit, value | bit)]);
         }
@@ -263,17 +264,17 @@ fn all_but(denied: &[u64]) -> Vec<(u64, u64)> {
     blocks
 }
 
-/// Compiled filters: as a rule all containers have the same.
+/// A cache of compiled filters. Most containers use the same filter.
 #[derive(Default)]
 pub(crate) struct Compiled(Mutex<Vec<(Filter, Arc<[u8]>)>>);
 
 impl Compiled {
-    /// As many are kept. Most containers differ in their capabilities only.
+    /// Maximum number of cached filters. Most containers differ only in their capabilities.
     const MAX: usize = 16;
 
-    /// The program, compiled when it is asked for first.
+    /// Returns the BPF program for `filter`, compiling it on first use.
     pub(crate) fn program(&self, filter: &Filter) -> Result<Arc<[u8]>, String> {
-        // Who wants the same meanwhile waits for it.
+        // Hold the lock while compiling, so that concurrent callers reuse the result.
         let mut known = self.0.lock();
         if let Some((_, program)) = known.iter().find(|(known, _)| known == filter) {
             return Ok(program.clone());
@@ -285,11 +286,11 @@ impl Compiled {
     }
 }
 
-/// Confines this process, and all that come from it, to what the program allows, for good. Needs
-/// CAP_SYS_ADMIN, or no_new_privs.
+/// Irreversibly applies the BPF program to this process and its descendants. Needs `CAP_SYS_ADMIN`
+/// or `no_new_privs`.
 ///
 /// # Errors
-/// It is no program, or the kernel refuses it.
+/// Fails if the program is malformed or the kernel rejects it.
 pub(crate) fn load(program: &[u8]) -> Result<(), String> {
     if program == UNCONFINED {
         return Ok(());
@@ -297,9 +298,9 @@ pub(crate) fn load(program: &[u8]) -> Result<(), String> {
     const INSTRUCTION: usize = size_of::<libc::sock_filter>();
     let failed = |why: &dyn std::fmt::Display| format!("load the seccomp filter: {why}");
     let length = u16::try_from(program.len() / INSTRUCTION);
-    let length = length.map_err(|_| failed(&"it is too long"))?;
+    let length = length.map_err(|_| failed(&"the program is too long"))?;
     if length == 0 || !program.len().is_multiple_of(INSTRUCTION) {
-        return Err(failed(&"it is damaged"));
+        return Err(failed(&"the program is damaged"));
     }
     let program = libc::sock_fprog {
         len: length,
@@ -319,7 +320,7 @@ pub(crate) fn load(program: &[u8]) -> Result<(), String> {
     }
 }
 
-// System calls have other numbers elsewhere.
+// Syscall numbers differ on other architectures.
 #[cfg(all(test, target_arch = "x86_64"))]
 mod tests {
     use super::*;
@@ -335,8 +336,9 @@ mod tests {
         0x0005_0000 | u32::try_from(errno).unwrap()
     }
 
-    /// What the kernel would do: the few instructions of classic BPF that a filter consists of.
-    fn answer(program: &[u8], architecture: u32, call: i64, args: [u64; 6]) -> u32 {
+    /// Evaluates the filter as the kernel would, using the few classic BPF instructions that
+    /// filters contain.
+    fn evaluate(program: &[u8], architecture: u32, call: i64, args: [u64; 6]) -> u32 {
         let mut data = Vec::new();
         data.extend(i32::try_from(call).unwrap().to_le_bytes());
         data.extend(architecture.to_le_bytes());
@@ -378,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_containers_do_is_allowed_and_what_changes_the_machine_is_not() {
+    fn ordinary_syscalls_are_allowed_and_host_changing_ones_denied() {
         let program = program(&["CAP_CHOWN", "CAP_SYS_CHROOT"]);
         for call in [
             libc::SYS_read,
@@ -388,7 +390,7 @@ mod tests {
             libc::SYS_futex,
             libc::SYS_ptrace,
         ] {
-            assert_eq!(answer(&program, X86_64, call, [0; 6]), allow(), "{call}");
+            assert_eq!(evaluate(&program, X86_64, call, [0; 6]), allow(), "{call}");
         }
         for call in [
             libc::SYS_mount,
@@ -413,19 +415,19 @@ mod tests {
             libc::SYS_move_mount,
             libc::SYS_fsopen,
         ] {
-            let said = answer(&program, X86_64, call, [0; 6]);
-            assert_eq!(said, refuse(libc::EPERM), "{call}");
+            let action = evaluate(&program, X86_64, call, [0; 6]);
+            assert_eq!(action, refuse(libc::EPERM), "{call}");
         }
-        // No call of this number.
-        assert_eq!(answer(&program, X86_64, 5000, [0; 6]), refuse(libc::EPERM));
+        // An unassigned syscall number.
+        assert_eq!(evaluate(&program, X86_64, 5000, [0; 6]), refuse(libc::EPERM));
     }
 
     #[test]
     fn arguments_decide_where_a_call_is_allowed_in_part() {
         let program = program(&[]);
-        let said = |call, value| answer(&program, X86_64, call, first(value));
+        let action_for = |call, value| evaluate(&program, X86_64, call, first(value));
         let thread = (libc::CLONE_VM | libc::CLONE_THREAD) as u64;
-        assert_eq!(said(libc::SYS_clone, thread), allow());
+        assert_eq!(action_for(libc::SYS_clone, thread), allow());
         for namespace in [
             libc::CLONE_NEWNS,
             libc::CLONE_NEWUSER,
@@ -433,51 +435,51 @@ mod tests {
             libc::CLONE_NEWPID,
         ] {
             let flags = thread | namespace as u64;
-            assert_eq!(said(libc::SYS_clone, flags), refuse(libc::EPERM));
+            assert_eq!(action_for(libc::SYS_clone, flags), refuse(libc::EPERM));
         }
-        assert_eq!(said(libc::SYS_clone3, 0), refuse(libc::ENOSYS));
-        assert_eq!(said(libc::SYS_personality, 0), allow());
-        assert_eq!(said(libc::SYS_personality, 0x1234), refuse(libc::EPERM));
-        assert_eq!(said(libc::SYS_socket, libc::AF_INET as u64), allow());
+        assert_eq!(action_for(libc::SYS_clone3, 0), refuse(libc::ENOSYS));
+        assert_eq!(action_for(libc::SYS_personality, 0), allow());
+        assert_eq!(action_for(libc::SYS_personality, 0x1234), refuse(libc::EPERM));
+        assert_eq!(action_for(libc::SYS_socket, libc::AF_INET as u64), allow());
         for family in 0..64 {
             let denied = [libc::AF_VSOCK, libc::AF_ALG].contains(&family);
             let expected = if denied { refuse(libc::EPERM) } else { allow() };
-            // The kernel does not look at the upper half.
+            // The kernel ignores the upper 32 bits.
             for upper in [0, 1 << 32, 1 << 63] {
-                let answer = said(libc::SYS_socket, upper | family as u64);
-                assert_eq!(answer, expected, "{family} {upper:#x}");
+                let action = action_for(libc::SYS_socket, upper | family as u64);
+                assert_eq!(action, expected, "{family} {upper:#x}");
             }
         }
     }
 
     #[test]
-    fn capabilities_bring_their_calls() {
+    fn capabilities_allow_their_syscalls() {
         let program = program(&["CAP_SYS_ADMIN"]);
-        let said = |call, value| answer(&program, X86_64, call, first(value));
+        let action_for = |call, value| evaluate(&program, X86_64, call, first(value));
         for call in [
             libc::SYS_mount,
             libc::SYS_unshare,
             libc::SYS_setns,
             libc::SYS_clone3,
         ] {
-            assert_eq!(said(call, 0), allow(), "{call}");
+            assert_eq!(action_for(call, 0), allow(), "{call}");
         }
-        assert_eq!(said(libc::SYS_clone, libc::CLONE_NEWNS as u64), allow());
-        assert_eq!(said(libc::SYS_chroot, 0), refuse(libc::EPERM));
+        assert_eq!(action_for(libc::SYS_clone, libc::CLONE_NEWNS as u64), allow());
+        assert_eq!(action_for(libc::SYS_chroot, 0), refuse(libc::EPERM));
     }
 
     #[test]
-    fn programs_for_older_machines_run_and_those_for_others_do_not() {
+    fn i386_programs_run_and_foreign_architectures_do_not() {
         let program = program(&[]);
-        // read is number 3 and mount number 21 there.
-        assert_eq!(answer(&program, I386, 3, [0; 6]), allow());
-        assert_eq!(answer(&program, I386, 21, [0; 6]), refuse(libc::EPERM));
-        let arm = answer(&program, 0x4000_0028, 3, [0; 6]);
+        // On i386, read is syscall 3 and mount is syscall 21.
+        assert_eq!(evaluate(&program, I386, 3, [0; 6]), allow());
+        assert_eq!(evaluate(&program, I386, 21, [0; 6]), refuse(libc::EPERM));
+        let arm = evaluate(&program, 0x4000_0028, 3, [0; 6]);
         assert!(arm != allow(), "{arm:#x}");
     }
 
     #[test]
-    fn a_runtime_configuration_says_the_same() {
+    fn a_filter_round_trips_through_oci_json() {
         let filter = Filter::new(&BTreeSet::new(), "x86_64");
         let json = serde_json::to_value(&filter).unwrap();
         assert_eq!(json["defaultAction"], "SCMP_ACT_ERRNO");
@@ -498,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_program_is_not_loaded() {
+    fn a_malformed_program_is_not_loaded() {
         assert!(load(&[]).unwrap_err().contains("damaged"));
         assert!(load(&[0; 7]).unwrap_err().contains("damaged"));
         assert!(load(&[0; 8 << 16]).unwrap_err().contains("too long"));

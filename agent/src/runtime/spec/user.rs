@@ -1,16 +1,18 @@
-//! Who a container's process is: names and numbers from the image's tables. Pure.
+//! Resolves the user and groups of a container process from the image's /etc/passwd and /etc/group.
+//! Pure.
 
 use serde::{Deserialize, Serialize};
 
-/// The highest user or group that Docker takes. One above it, 2³² - 1, means "leave as it is" to the kernel.
+/// The highest UID or GID that Docker accepts. This excludes 2³² - 1, which the kernel treats as
+/// "leave unchanged".
 const MAX_ID: u32 = i32::MAX as u32;
 
 /// User and groups as named by the task or the image; resolved inside the root file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) struct UserSpec {
-    /// "", "name", "1000", "name:group", "1000:1000".
+    /// The user: "", "name", "1000", "name:group" or "1000:1000".
     pub user: String,
-    /// Further groups, names or numbers.
+    /// Supplementary groups, as names or numbers.
     pub groups: Vec<String>,
 }
 
@@ -19,13 +21,13 @@ pub(crate) struct UserSpec {
 pub(crate) struct Credentials {
     pub uid: u32,
     pub gid: u32,
-    /// All its groups in rising order, `gid` among them.
+    /// All groups in ascending order, including `gid`.
     pub groups: Vec<u32>,
     pub home: String,
 }
 
 impl Credentials {
-    /// The user of a process in an OCI runtime configuration.
+    /// Returns the credentials as the `process.user` of an OCI spec.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({ "uid": self.uid, "gid": self.gid, "additionalGids": self.groups })
     }
@@ -37,7 +39,7 @@ struct User<'a>(Vec<&'a str>);
 /// A line of /etc/group: name:password:gid:members.
 struct Group<'a>(Vec<&'a str>);
 
-/// Lines that name somebody and give him `numbers` fields; others are no entries.
+/// Splits `table` into entries. Skips lines without a name or with fewer than `numbers` fields.
 fn entries(table: &str, numbers: usize) -> impl Iterator<Item = Vec<&str>> {
     let lines = table.lines().map(|line| line.trim().split(':').collect());
     lines.filter(move |fields: &Vec<&str>| !fields[0].is_empty() && fields.len() >= numbers)
@@ -61,7 +63,7 @@ fn id(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id <= MAX_ID)
 }
 
-/// Whether it can only be meant as a number.
+/// Returns whether `text` is numeric, even if it is out of range.
 fn is_number(text: &str) -> bool {
     text.parse::<i128>().is_ok()
 }
@@ -70,8 +72,9 @@ fn out_of_range(what: &str, number: &str) -> String {
     format!("{what} {number} is out of range: 0 to {MAX_ID}")
 }
 
-/// Looks names up as Docker does: "user[:group]", each a name or a number, and a number need not be
-/// listed. Without a group, the user has his own and those that list him.
+/// Resolves "user[:group]" as Docker does. Each part is a name or a number, and a number need not
+/// be listed. Without a group, the user gets its primary group and all groups that list it as a
+/// member.
 pub(crate) fn resolve_user(
     wanted: &UserSpec,
     passwd: &str,
@@ -84,13 +87,13 @@ pub(crate) fn resolve_user(
     if uid.is_none() && is_number(user) {
         return Err(out_of_range("user", user));
     }
-    // A number is never taken for a name.
+    // A numeric user is never matched against names.
     let entry = entries(passwd, 4).map(User).find(|entry| match uid {
         Some(_) => id(entry.0[2]) == uid,
         None => entry.0[0] == user,
     });
     let number = |field: &str| {
-        let bad = || format!("user {user:?} has no valid number in the image's /etc/passwd");
+        let bad = || format!("user {user:?} has no valid ID in the image's /etc/passwd");
         id(field).ok_or_else(bad)
     };
     let mut identity = match (&entry, uid) {
@@ -121,7 +124,7 @@ pub(crate) fn resolve_user(
         }
         let listed = groups.iter().find(|group| group.0[0] == wanted);
         let listed = listed.ok_or_else(|| format!("no group {wanted:?} in the image's /etc/group"));
-        let bad = || format!("group {wanted:?} has no valid number in the image's /etc/group");
+        let bad = || format!("group {wanted:?} has no valid ID in the image's /etc/group");
         id(listed?.0[2]).ok_or_else(bad)
     };
     match (own_group, &entry) {
@@ -168,14 +171,14 @@ mod tests {
             (":300", &[], 0, 300, &[300], "/root"),
             ("web", &[], 100, 101, &[101, 200], "/srv"),
             ("web:", &[], 100, 101, &[101, 200], "/srv"),
-            // The first entry of a number decides.
+            // The first entry with a given UID wins.
             ("100", &[], 100, 101, &[101, 200], "/srv"),
             ("same", &[], 100, 300, &[300, 500], "/same"),
             ("web:other", &[], 100, 300, &[300], "/srv"),
             ("web:few", &[], 100, 400, &[400], "/srv"),
             ("100:300", &[], 100, 300, &[300], "/srv"),
             ("1234:1234", &[], 1234, 1234, &[1234], "/"),
-            // Numbers mean numbers, also where somebody is called so.
+            // A number is an ID, even if a user has that name.
             ("1234", &[], 1234, 0, &[0], "/"),
             ("77", &["99"], 77, 0, &[0, 99], "/"),
             ("77:88", &["more", "9", "88"], 77, 88, &[9, 88, 200], "/"),
@@ -193,16 +196,16 @@ mod tests {
     }
 
     #[test]
-    fn nobody_becomes_root_by_a_name_or_number_that_is_none() {
+    fn an_invalid_user_or_group_never_resolves_to_root() {
         for (user, more, word) in [
             ("nobody", &[][..], "nobody"),
             ("web:none", &[], "none"),
             ("web", &["none"], "none"),
-            ("bad", &[], "no valid number"),
-            ("huge", &[], "no valid number"),
-            ("web:bad", &[], "no valid number"),
+            ("bad", &[], "no valid ID"),
+            ("huge", &[], "no valid ID"),
+            ("web:bad", &[], "no valid ID"),
             ("broken", &[], "broken"),
-            // To the kernel: keep the one that you have.
+            // The kernel would treat this ID as "leave unchanged".
             ("4294967295", &[], "out of range"),
             ("-1", &[], "out of range"),
             ("1:4294967295", &[], "out of range"),
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_needs_no_tables() {
+    fn an_image_needs_no_passwd_or_group_file() {
         let root = resolve_user(&UserSpec::default(), "", "").unwrap();
         assert_eq!((root.uid, root.gid, root.groups), (0, 0, vec![0]));
     }

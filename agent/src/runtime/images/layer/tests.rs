@@ -24,7 +24,7 @@ fn header(kind: EntryType, size: u64) -> tar::Header {
 }
 
 #[test]
-fn a_name_without_end_does_not_fill_the_memory() {
+fn a_huge_file_name_does_not_exhaust_memory() {
     let mut builder = tar::Builder::new(Vec::new());
     let name = vec![b'n'; 8 << 20];
     let mut long = header(EntryType::GNULongName, name.len() as u64);
@@ -40,7 +40,7 @@ fn a_name_without_end_does_not_fill_the_memory() {
 }
 
 #[test]
-fn directories_without_end_do_not_fill_the_memory() {
+fn too_many_directories_do_not_exhaust_memory() {
     let dir = tempfile::tempdir().unwrap();
     let root = File::open(dir.path()).unwrap();
     let mut unpacker = Unpacker::new(root.as_fd(), 0);
@@ -57,7 +57,7 @@ fn directories_without_end_do_not_fill_the_memory() {
 }
 
 #[test]
-fn a_path_that_no_kernel_takes_is_refused() {
+fn a_path_longer_than_the_kernel_limit_is_refused() {
     for name in ["d/".repeat(3000), "n".repeat(300)] {
         let mut builder = tar::Builder::new(Vec::new());
         let mut long = header(EntryType::GNULongName, name.len() as u64);
@@ -74,7 +74,7 @@ fn a_path_that_no_kernel_takes_is_refused() {
 }
 
 #[test]
-fn a_sparse_file_counts_as_large_as_it_becomes() {
+fn a_sparse_file_counts_with_its_full_size() {
     let mut sparse = header(EntryType::GNUSparse, 0);
     sparse.set_path("hole").unwrap();
     let gnu = sparse.as_gnu_mut().unwrap();
@@ -92,7 +92,7 @@ fn a_sparse_file_counts_as_large_as_it_becomes() {
 }
 
 #[test]
-fn marks_of_overlayfs_cannot_be_forged() {
+fn overlayfs_attributes_cannot_be_forged() {
     let mut builder = tar::Builder::new(Vec::new());
     let pairs = [
         ("SCHILY.xattr.trusted.overlay.redirect", &b"/etc"[..]),
@@ -156,10 +156,10 @@ fn archive_of(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
 
 /// Unpacks an archive as `docker cp` does, into the directory `prefix` of `root`.
 fn upload(archive: &[u8], root: &Path, prefix: &str) -> Result<(), LayerError> {
-    let rules = Rules {
+    let rules = LiveTreeOptions {
         prefix: prefix.into(),
         upload: true,
-        ..Rules::default()
+        ..LiveTreeOptions::default()
     };
     let root = File::open(root).unwrap();
     unpack_into(archive, root.as_fd(), rules, 1 << 20)

@@ -1,5 +1,6 @@
 //! Tests of `registry.rs`.
 
+use super::auth::{Challenge, parse_challenges, parse_token};
 use super::*;
 
 #[test]
@@ -24,7 +25,7 @@ fn addresses_follow_the_reference_and_the_configuration() {
         ("h:5001", false),
         ("10.0.0.1:5001", false),
     ] {
-        assert_eq!(is_here(&at(&format!("{registry}/a"))), expected);
+        assert_eq!(is_loopback(&at(&format!("{registry}/a"))), expected);
     }
     assert_eq!(
         at("[fd00::1]:5000/a").as_str(),

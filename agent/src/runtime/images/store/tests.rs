@@ -21,7 +21,7 @@ fn store_with(records: &[(&str, &str, &[u8])]) -> (tempfile::TempDir, ImageStore
         if !store.has_layer(&record.layers[0]) {
             let layer = store.new_layer().unwrap();
             store
-                .keep_layer(&layer, &record.layers[0], &Borrowed::default())
+                .commit_layer(&layer, &record.layers[0], &ImplicitEntries::default())
                 .unwrap();
         }
         store.put_blob(&record.config, config).unwrap();
@@ -47,10 +47,10 @@ fn an_image_is_found_by_reference_and_by_digest_only_while_whole() {
 }
 
 #[test]
-fn a_layer_counts_where_it_is_topmost() {
+fn duplicate_layers_keep_their_topmost_position() {
     let layers = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-    assert_eq!(topmost_once(&layers("e a e b e")), layers("a b e"));
-    assert_eq!(topmost_once(&layers("a b a c")), layers("b a c"));
+    assert_eq!(dedup_layers(&layers("e a e b e")), layers("a b e"));
+    assert_eq!(dedup_layers(&layers("a b a c")), layers("b a c"));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_layer_whose_name_collides_is_not_mistaken_for_another() {
 }
 
 #[test]
-fn sweep_keeps_what_is_named_or_used_and_layers_that_are_shared() {
+fn sweep_keeps_listed_and_used_images_and_shared_layers() {
     let (dir, store) = store_with(&[
         ("r/kept:1", "base", b"one"),
         ("r/gone:1", "base", b"two"),
@@ -103,7 +103,7 @@ fn sweep_keeps_what_is_named_or_used_and_layers_that_are_shared() {
 }
 
 #[test]
-fn an_image_stays_until_it_was_not_used_for_a_while() {
+fn an_unused_image_expires_after_its_retention_period() {
     let (dir, store) = store_with(&[("r/a:1", "layer", b"config")]);
     let none = BTreeSet::new();
     let hour = Duration::from_secs(3600);
@@ -114,23 +114,23 @@ fn an_image_stays_until_it_was_not_used_for_a_while() {
     let (images, next) = sweep();
     assert_eq!(images, 0);
     assert!(next.unwrap() <= hour);
-    // Pulled long ago, and in use until now.
+    // Pulled long ago, but used recently.
     let path = store.record_path("r/a:1");
     let aged = |ago: Duration| {
         let then = SystemTime::now() - ago;
         File::open(&path).unwrap().set_modified(then).unwrap();
     };
     aged(3 * hour);
-    store.used_until_now(&digest_of(b"config")).unwrap();
+    store.touch_image(&digest_of(b"config")).unwrap();
     assert_eq!(sweep().0, 0);
     aged(3 * hour);
-    store.used_until_now(&digest_of(b"another")).unwrap();
+    store.touch_image(&digest_of(b"another")).unwrap();
     assert_eq!(sweep(), (1, None));
     assert_eq!(fs::read_dir(dir.path().join("layers")).unwrap().count(), 0);
 }
 
 #[test]
-fn half_made_things_are_gone_after_a_restart() {
+fn temporary_files_are_deleted_after_a_restart() {
     let (dir, store) = store_with(&[]);
     store.new_layer().unwrap();
     ImageStore::open(dir.path()).unwrap();

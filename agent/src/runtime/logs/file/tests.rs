@@ -43,14 +43,14 @@ fn lines_come_back_with_their_stream_time_and_newline() {
 }
 
 #[test]
-fn where_no_new_file_can_be_made_the_old_one_goes_on() {
+fn writing_continues_in_the_old_file_if_rotation_fails() {
     let dir = tempfile::tempdir().unwrap();
     let limits = LogLimits {
         max_bytes: 64,
         max_files: 3,
     };
     let mut writer = LogWriter::open(dir.path(), limits).unwrap();
-    // In the way of the next file, as a disk without inodes is.
+    // A directory at this path makes creating the next file fail, like a disk without free inodes.
     let way = dir.path().join("new");
     fs::create_dir(&way).unwrap();
     for number in 0..10 {
@@ -66,7 +66,7 @@ fn where_no_new_file_can_be_made_the_old_one_goes_on() {
 }
 
 #[test]
-fn a_line_without_end_is_cut_into_pieces() {
+fn a_long_line_is_split_into_partial_records() {
     let (mut out, mut splitter) = (Vec::new(), Splitter::default());
     splitter.push(false, 1, &vec![b'x'; 3 * MAX_PIECE], &mut out);
     let pieces: Vec<usize> = out
@@ -99,7 +99,7 @@ fn rotation_keeps_the_newest_files_and_reading_goes_on_across_it() {
     let kept = collect(&mut LogReader::open(dir.path(), None).unwrap());
     assert_eq!(kept.last().unwrap(), "line 39\n");
     assert!(kept.len() >= 6 && kept.len() < 20, "{kept:?}");
-    // Those of the file it had open are not lost to it, those between are.
+    // The reader still gets the lines of the file it had open, but misses those rotated away.
     assert!(collect(&mut reader).ends_with(&kept));
 }
 
@@ -150,7 +150,7 @@ fn tail_counts_lines_however_long_and_mixed_they_are() {
 }
 
 #[test]
-fn a_file_that_somebody_has_emptied_is_read_from_its_beginning() {
+fn a_truncated_file_is_read_from_its_beginning() {
     let dir = tempfile::tempdir().unwrap();
     let limits = LogLimits {
         max_bytes: 1 << 20,

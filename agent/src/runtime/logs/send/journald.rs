@@ -1,12 +1,13 @@
-//! The journal of the node, in its native protocol: one datagram per entry, with Docker's names of fields.
+//! The journald log driver. Uses the native protocol, with one datagram per entry and Docker's
+//! field names.
 
 use std::path::{Path, PathBuf};
 
 use tokio::net::UnixDatagram;
 
-use super::{SendError, Sent, is_piece, text};
+use super::{SendError, LogMetadata, is_partial, text};
 use crate::runtime::LogLine;
-use crate::runtime::logs::sent::JOURNAL;
+use crate::runtime::logs::metadata::JOURNAL;
 
 pub(super) struct Journal {
     pub path: PathBuf,
@@ -25,7 +26,7 @@ impl Default for Journal {
 impl Journal {
     pub async fn send(
         &mut self,
-        sent: &Sent,
+        metadata: &LogMetadata,
         lines: &[LogLine],
         done: &mut usize,
     ) -> Result<(), SendError> {
@@ -33,12 +34,12 @@ impl Journal {
             Some(socket) => socket,
             none => none.insert(UnixDatagram::unbound()?),
         };
-        let common = common(sent);
+        let common = common(metadata);
         while let Some(line) = lines.get(*done) {
-            // By its path each time: a journal that starts again makes a new socket there.
+            // Send by path each time, because journald creates a new socket when it restarts.
             let entry = entry(&common, line);
             let result = socket.send_to(&entry, &self.path).await;
-            result.map_err(|err| SendError::Away(at(&self.path, &err)))?;
+            result.map_err(|err| SendError::Unavailable(at(&self.path, &err)))?;
             *done += 1;
         }
         Ok(())
@@ -49,21 +50,22 @@ pub(super) fn at(path: &Path, err: &std::io::Error) -> String {
     format!("{}: {err}", path.display())
 }
 
-/// The fields that all of its entries have.
-fn common(sent: &Sent) -> Vec<u8> {
+/// Encodes the fields common to all entries of a container.
+fn common(metadata: &LogMetadata) -> Vec<u8> {
     let mut entry = Vec::new();
     for (name, value) in [
-        ("CONTAINER_ID", sent.short_id()),
-        ("CONTAINER_ID_FULL", &sent.id),
-        ("CONTAINER_NAME", &sent.name),
-        ("CONTAINER_TAG", &sent.tag),
-        ("IMAGE_NAME", &sent.image),
-        ("SYSLOG_IDENTIFIER", &sent.tag),
+        ("CONTAINER_ID", metadata.short_id()),
+        ("CONTAINER_ID_FULL", &metadata.id),
+        ("CONTAINER_NAME", &metadata.name),
+        ("CONTAINER_TAG", &metadata.tag),
+        ("IMAGE_NAME", &metadata.image),
+        ("SYSLOG_IDENTIFIER", &metadata.tag),
     ] {
         field(&mut entry, name, value.as_bytes());
     }
-    for (name, value) in &sent.fields {
-        // Only these are allowed, and what begins with an underscore is the journal's own.
+    for (name, value) in &metadata.fields {
+        // Field names allow only A-Z, digits and underscores, and a leading underscore is reserved
+        // for journald.
         let name = name.to_ascii_uppercase();
         let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         let name = name.trim_start_matches(|c: char| !c.is_ascii_uppercase());
@@ -76,7 +78,7 @@ fn common(sent: &Sent) -> Vec<u8> {
 
 fn entry(common: &[u8], line: &LogLine) -> Vec<u8> {
     let mut entry = common.to_vec();
-    // As syslog has them: an error, or a message.
+    // Syslog severities: 3 is error, 6 is informational.
     field(
         &mut entry,
         "PRIORITY",
@@ -88,14 +90,14 @@ fn entry(common: &[u8], line: &LogLine) -> Vec<u8> {
         "SYSLOG_TIMESTAMP",
         micros.to_string().as_bytes(),
     );
-    if is_piece(line) {
+    if is_partial(line) {
         field(&mut entry, "CONTAINER_PARTIAL_MESSAGE", b"true");
     }
     field(&mut entry, "MESSAGE", text(line));
     entry
 }
 
-/// A value with a newline has its length before it.
+/// Appends a field. A value that contains a newline is length-prefixed.
 fn field(entry: &mut Vec<u8>, name: &str, value: &[u8]) {
     entry.extend_from_slice(name.as_bytes());
     if value.contains(&b'\n') {

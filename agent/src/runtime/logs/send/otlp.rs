@@ -1,4 +1,4 @@
-//! A collector of OpenTelemetry, over HTTP with JSON.
+//! The OpenTelemetry (OTLP) log driver, using JSON over HTTP.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use reqwest::{ClientBuilder, StatusCode, redirect};
 use serde_json::{Value, json};
 use swarm_proto::log_driver::Otlp;
 
-use super::{SendError, Sent, text};
+use super::{SendError, LogMetadata, text};
 use crate::runtime::LogLine;
 use crate::runtime::http::HttpClient;
 
@@ -15,7 +15,8 @@ const REDIRECTS_MAX: usize = 5;
 /// Shared by all containers.
 static CLIENT: HttpClient = HttpClient::new(configure);
 
-/// Follows redirects within the endpoint's origin only: that is the address the user was allowed to name.
+/// Follows redirects within the endpoint's origin only: that is the address the user was allowed to
+/// name.
 fn configure(builder: ClientBuilder) -> ClientBuilder {
     builder.redirect(redirect::Policy::custom(|attempt| {
         let origin = attempt.previous().first().map(reqwest::Url::origin);
@@ -28,16 +29,16 @@ fn configure(builder: ClientBuilder) -> ClientBuilder {
 
 pub(super) struct Collector {
     to: Otlp,
-    /// What is said of the container with each request.
+    /// The container's resource attributes, sent with each request.
     resource: Value,
 }
 
 impl Collector {
-    pub fn new(to: Otlp, sent: &Sent) -> Self {
+    pub fn new(to: Otlp, metadata: &LogMetadata) -> Self {
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         Self {
             to,
-            resource: resource(sent, &hostname.to_string_lossy()),
+            resource: resource(metadata, &hostname.to_string_lossy()),
         }
     }
 
@@ -48,41 +49,41 @@ impl Collector {
             "scopeLogs": [{"scope": {"name": "swarm"}, "logRecords": records}],
         }]});
         let url = format!("{}/v1/logs", self.to.endpoint);
-        let client = CLIENT.get().map_err(SendError::Away)?;
+        let client = CLIENT.get().map_err(SendError::Unavailable)?;
         let mut request = (client.post(&url))
             .header("Content-Type", "application/json")
             .body(body.to_string());
         for (name, value) in &self.to.headers {
             request = request.header(name, value);
         }
-        // A password may be in it, before the host.
-        let place = url
+        // Strip the URL's userinfo, which may contain a password, for error messages.
+        let endpoint = url
             .rsplit_once('@')
-            .map_or(url.as_str(), |(_, place)| place);
-        let away = |err: reqwest::Error| {
-            SendError::Away(CLIENT.explain(&err, format!("{place}: {}", root(&err))))
+            .map_or(url.as_str(), |(_, endpoint)| endpoint);
+        let unavailable = |err: reqwest::Error| {
+            SendError::Unavailable(CLIENT.explain(&err, format!("{endpoint}: {}", root(&err))))
         };
-        let mut answer = request.send().await.map_err(away)?;
-        let status = answer.status();
+        let mut response = request.send().await.map_err(unavailable)?;
+        let status = response.status();
         if status.is_success() {
             return Ok(());
         }
         // One chunk only: the body may be endless.
-        let said = answer.chunk().await.ok().flatten().unwrap_or_default();
-        let said: String = String::from_utf8_lossy(&said).chars().take(200).collect();
-        let reason = format!("{place} answers {status}: {said}");
-        // The protocol says which answers are worth another attempt.
+        let excerpt = response.chunk().await.ok().flatten().unwrap_or_default();
+        let excerpt: String = String::from_utf8_lossy(&excerpt).chars().take(200).collect();
+        let reason = format!("{endpoint} returned {status}: {excerpt}");
+        // The OTLP specification defines which status codes are retryable.
         Err(match status {
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
             | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => SendError::Away(reason),
+            | StatusCode::GATEWAY_TIMEOUT => SendError::Unavailable(reason),
             _ => SendError::Refused(reason),
         })
     }
 }
 
-/// The cause that says something: "connection refused".
+/// Returns the innermost cause, such as "connection refused".
 fn root(err: &dyn std::error::Error) -> String {
     let mut err = err;
     while let Some(cause) = err.source() {
@@ -97,24 +98,24 @@ fn attributes<'a>(of: impl IntoIterator<Item = (&'a str, &'a str)>) -> Value {
     of.map(attribute).collect()
 }
 
-/// With the names that OpenTelemetry has for them.
-fn resource(sent: &Sent, hostname: &str) -> Value {
+/// Builds the resource attributes, named by OpenTelemetry's semantic conventions.
+fn resource(metadata: &LogMetadata, hostname: &str) -> Value {
     let mut all = BTreeMap::from([
-        ("container.id", sent.id.as_str()),
-        ("container.image.name", &sent.image),
-        ("container.name", &sent.name),
+        ("container.id", metadata.id.as_str()),
+        ("container.image.name", &metadata.image),
+        ("container.name", &metadata.name),
         ("host.name", hostname),
-        ("service.name", sent.service.as_ref().unwrap_or(&sent.name)),
-        ("tag", &sent.tag),
+        ("service.name", metadata.service.as_ref().unwrap_or(&metadata.name)),
+        ("tag", &metadata.tag),
     ]);
-    for (key, value) in &sent.fields {
+    for (key, value) in &metadata.fields {
         all.entry(key).or_insert(value);
     }
     json!({"attributes": attributes(all)})
 }
 
 fn record(line: &LogLine) -> Value {
-    // How bad it is, only the program knows: many write everything to standard error.
+    // No severity is set, because many programs write everything to standard error.
     let stream = if line.stderr { "stderr" } else { "stdout" };
     json!({
         "timeUnixNano": line.time_nanos.to_string(),

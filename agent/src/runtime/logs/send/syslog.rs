@@ -1,4 +1,4 @@
-//! Syslog servers: over the network, with TLS or without, or at a socket of the node.
+//! The syslog log driver, over UDP, TCP, TLS or a Unix socket.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -19,13 +19,13 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::journald::at;
-use super::{SendError, Sent, text};
+use super::{SendError, LogMetadata, text};
 use crate::runtime::LogLine;
 
-/// Where the servers of a node listen, as different systems have it.
+/// Paths of the local syslog socket on various systems.
 const LOCAL: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
-/// A severity of syslog: an error, and a message.
+/// Syslog severities: error and informational.
 const ERROR: u8 = 3;
 const INFO: u8 = 6;
 
@@ -75,11 +75,12 @@ impl Server {
 
     pub async fn send(
         &mut self,
-        sent: &Sent,
+        metadata: &LogMetadata,
         lines: &[LogLine],
         done: &mut usize,
     ) -> Result<(), SendError> {
-        // Left out of its place while it is used: one that failed, or was given up on, is not used again.
+        // Take the connection out while it is in use, so that it is not reused after an error or
+        // cancellation.
         let mut connection = match self.connection.take() {
             Some(Connection::Stream(stream)) => match still_open(stream) {
                 Some(stream) => Connection::Stream(stream),
@@ -92,7 +93,7 @@ impl Server {
             Connection::Stream(stream) => {
                 let mut all = Vec::new();
                 for line in &lines[*done..] {
-                    let message = self.message(sent, line);
+                    let message = self.message(metadata, line);
                     if self.counts_bytes() {
                         all.extend_from_slice(format!("{} ", message.len()).as_bytes());
                     }
@@ -104,7 +105,7 @@ impl Server {
             }
             datagrams => {
                 while let Some(line) = lines.get(*done) {
-                    let message = self.message(sent, line);
+                    let message = self.message(metadata, line);
                     match datagrams {
                         Connection::Udp(socket) => socket.send(&message).await?,
                         Connection::Datagrams(socket) => socket.send(&message).await?,
@@ -118,13 +119,13 @@ impl Server {
         Ok(())
     }
 
-    /// RFC 5425: over TLS each message has its length before it.
+    /// Returns whether messages are length-prefixed, as RFC 5425 requires over TLS.
     fn counts_bytes(&self) -> bool {
         let is_new = matches!(self.to.format, SyslogFormat::New | SyslogFormat::NewMicro);
         is_new && matches!(self.to.address, SyslogAddress::Tls { .. })
     }
 
-    fn message(&self, sent: &Sent, line: &LogLine) -> Vec<u8> {
+    fn message(&self, metadata: &LogMetadata, line: &LogLine) -> Vec<u8> {
         let severity = if line.stderr { ERROR } else { INFO };
         let priority = self.to.facility * 8 + severity;
         let mut message = head(
@@ -132,7 +133,7 @@ impl Server {
             priority,
             line.time_nanos,
             &self.hostname,
-            &sent.tag,
+            &metadata.tag,
         );
         message.extend_from_slice(text(line));
         message.push(b'\n');
@@ -140,7 +141,7 @@ impl Server {
     }
 }
 
-/// What stands before the text. With our process's number, as Docker has its own.
+/// Formats the syslog header. Like Docker, it uses the daemon's PID.
 fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &str) -> Vec<u8> {
     let time = Timestamp::from_nanosecond(nanos).unwrap_or_default();
     let time = time.to_zoned(TimeZone::system());
@@ -167,14 +168,14 @@ fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &s
     head.into_bytes()
 }
 
-/// None if the server has hung up: what is written then is lost.
+/// Returns `None` if the server has closed the connection, because further writes would be lost.
 fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
-    // The kernel knows it before the async runtime does.
+    // Poll the socket directly: the kernel sees a hang-up before the async runtime does.
     let mut socket = [PollFd::from_borrowed_fd(stream.socket(), PollFlags::RDHUP)];
     if poll(&mut socket, Some(&Timespec::default())) == Ok(1) {
         return None;
     }
-    // TLS may end before its connection does.
+    // The TLS session may close before the TCP connection does.
     match stream.read(&mut [0; 64]).now_or_never() {
         None | Some(Ok(1..)) => Some(stream),
         Some(Ok(0) | Err(_)) => None,
@@ -182,64 +183,65 @@ fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
 }
 
 async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
-    let away = |place: &str, err: std::io::Error| SendError::Away(format!("{place}: {err}"));
+    let unavailable = |endpoint: &str, err: std::io::Error| SendError::Unavailable(format!("{endpoint}: {err}"));
     match address {
         SyslogAddress::Local => {
             let there = LOCAL.iter().find(|path| Path::new(path).exists());
             match there {
                 Some(path) => unix(path).await,
-                None => Err(SendError::Away(format!(
-                    "there is no syslog on this node: none of {}",
+                None => Err(SendError::Unavailable(format!(
+                    "no syslog socket found on this node: tried {}",
                     LOCAL.join(", ")
                 ))),
             }
         }
         SyslogAddress::Unix(path) => unix(path).await,
-        SyslogAddress::Udp(place) => {
+        SyslogAddress::Udp(endpoint) => {
             let connected = async {
-                let to = tokio::net::lookup_host(place).await?.next();
-                let to = to.ok_or_else(|| std::io::Error::other("its name has no address"))?;
+                let to = tokio::net::lookup_host(endpoint).await?.next();
+                let to = to.ok_or_else(|| std::io::Error::other("the hostname does not resolve to an address"))?;
                 let own = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
                 let socket = UdpSocket::bind(own).await?;
                 socket.connect(to).await?;
                 Ok(socket)
             };
-            let socket = connected.await.map_err(|err| away(place, err))?;
+            let socket = connected.await.map_err(|err| unavailable(endpoint, err))?;
             Ok(Connection::Udp(socket))
         }
-        SyslogAddress::Tcp(place) => {
-            let stream = TcpStream::connect(place).await;
-            let stream = stream.map_err(|err| away(place, err))?;
+        SyslogAddress::Tcp(endpoint) => {
+            let stream = TcpStream::connect(endpoint).await;
+            let stream = stream.map_err(|err| unavailable(endpoint, err))?;
             Ok(Connection::Stream(Box::new(stream)))
         }
         SyslogAddress::Tls { address, ca, own } => {
-            let config = tls(ca.as_deref(), own.as_ref()).map_err(SendError::Away)?;
+            let config = tls(ca.as_deref(), own.as_ref()).map_err(SendError::Unavailable)?;
             let host = address.rsplit_once(':').map_or(address.as_str(), |at| at.0);
             let host = host.trim_matches(['[', ']']).to_owned();
             let name = ServerName::try_from(host);
-            let name = name.map_err(|err| SendError::Away(format!("{address}: {err}")))?;
+            let name = name.map_err(|err| SendError::Unavailable(format!("{address}: {err}")))?;
             let stream = TcpStream::connect(address).await;
-            let stream = stream.map_err(|err| away(address, err))?;
+            let stream = stream.map_err(|err| unavailable(address, err))?;
             let connector = TlsConnector::from(Arc::new(config));
             let stream = connector.connect(name, stream).await;
-            let stream = stream.map_err(|err| away(address, err))?;
+            let stream = stream.map_err(|err| unavailable(address, err))?;
             Ok(Connection::Stream(Box::new(stream)))
         }
     }
 }
 
-/// Of datagrams, as most have it, or of streams.
+/// Connects to a Unix socket. Tries the more common datagram type first, then stream.
 async fn unix(path: &str) -> Result<Connection, SendError> {
     let socket = UnixDatagram::unbound()?;
     if socket.connect(path).is_ok() {
         return Ok(Connection::Datagrams(socket));
     }
     let stream = UnixStream::connect(path).await;
-    let stream = stream.map_err(|err| SendError::Away(at(Path::new(path), &err)))?;
+    let stream = stream.map_err(|err| SendError::Unavailable(at(Path::new(path), &err)))?;
     Ok(Connection::Stream(Box::new(stream)))
 }
 
-/// Whom we trust, and who we are.
+/// Builds the TLS configuration from an optional CA file and an optional client certificate and
+/// key.
 fn tls(ca: Option<&str>, own: Option<&(String, String)>) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder();
     let builder = match ca {
@@ -269,7 +271,7 @@ fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let read: Vec<_> = read.map_err(|err| format!("{path}: {err}"))?;
     match read.is_empty() {
-        true => Err(format!("{path}: there is no certificate in it")),
+        true => Err(format!("{path}: the file contains no certificate")),
         false => Ok(read),
     }
 }

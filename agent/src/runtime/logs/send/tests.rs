@@ -12,7 +12,7 @@ use crate::runtime::logs::file::{LogLimits, LogWriter};
 use crate::runtime::shim::record::{names, write_exit};
 use crate::runtime::{ContainerConfig, Exit};
 
-/// The directory of a container, with what its shim writes.
+/// A container directory with the files that a shim would write.
 struct Container {
     dir: tempfile::TempDir,
     log: LogWriter,
@@ -29,8 +29,8 @@ impl Container {
         Self { dir, log }
     }
 
-    /// Records: "1 F text" is a line of standard output.
-    fn says(&mut self, records: &[&str]) {
+    /// Appends log records. For example, "1 F text" is a line of standard output.
+    fn writes(&mut self, records: &[&str]) {
         for record in records {
             self.log.write(format!("1000000000 {record}\n").as_bytes());
         }
@@ -44,10 +44,10 @@ impl Container {
         write_exit(self.dir.path(), exit).unwrap();
     }
 
-    /// Sends until all is sent.
+    /// Returns a future that forwards the whole log.
     fn sending(&self, options: &[(&str, String)], driver: &str) -> BoxFuture<'static, ()> {
         let options = options.iter().map(|(k, v)| ((*k).to_owned(), v.clone()));
-        let sent = Sent {
+        let metadata = LogMetadata {
             driver: driver.to_owned(),
             options: options.collect(),
             id: "0123456789abcdef".to_owned(),
@@ -57,9 +57,9 @@ impl Container {
             tag: "mine".to_owned(),
             fields: [("a.b".to_owned(), "c\nd".to_owned())].into(),
         };
-        let mut receiver = Receiver::new(sent.driver().destination().unwrap(), &sent).unwrap();
+        let mut receiver = Receiver::new(metadata.driver().destination().unwrap(), &metadata).unwrap();
         let dir = self.dir.path().to_owned();
-        Box::pin(async move { follow_and_send(&dir, &sent, &mut receiver).await.unwrap() })
+        Box::pin(async move { follow_and_send(&dir, &metadata, &mut receiver).await.unwrap() })
     }
 }
 
@@ -69,7 +69,7 @@ async fn within<T>(what: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn a_server_gets_each_line_once_also_from_the_next_agent() {
+async fn syslog_gets_each_line_once_across_an_agent_restart() {
     let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let to = [
         (
@@ -79,7 +79,7 @@ async fn a_server_gets_each_line_once_also_from_the_next_agent() {
         ("syslog-facility", "local0".to_owned()),
     ];
     let mut container = Container::new();
-    container.says(&["1 F one", "2 F two\r"]);
+    container.writes(&["1 F one", "2 F two\r"]);
     let mut buffer = [0; 1000];
     let mut next = async || {
         let size = within(server.recv(&mut buffer)).await.unwrap();
@@ -97,7 +97,7 @@ async fn a_server_gets_each_line_once_also_from_the_next_agent() {
         line.starts_with("<131>") && line.ends_with(": two\n"),
         "{line}"
     );
-    // What was sent is on record, whatever the time is then.
+    // Wait until the position of the sent lines is saved.
     let written = || container.dir.path().join("log/0").metadata().unwrap().len();
     within(async {
         while read_position(container.dir.path()).offset != written() {
@@ -106,14 +106,14 @@ async fn a_server_gets_each_line_once_also_from_the_next_agent() {
     })
     .await;
     first.abort();
-    container.says(&["1 F three"]);
+    container.writes(&["1 F three"]);
     container.ends();
     within(container.sending(&to, "syslog")).await;
     assert!(next().await.ends_with(": three\n"));
 }
 
 #[tokio::test]
-async fn lines_wait_for_a_server_that_is_away() {
+async fn lines_are_retried_while_the_server_is_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
@@ -122,9 +122,9 @@ async fn lines_wait_for_a_server_that_is_away() {
         ("syslog-format", "rfc5424".to_owned()),
     ];
     let mut container = Container::new();
-    container.says(&["1 F one"]);
+    container.writes(&["1 F one"]);
     let sending = tokio::spawn(container.sending(&to, "syslog"));
-    // Nobody listens, until the first attempt has failed.
+    // Leave the port closed at first, so that the first attempt fails.
     within(async { while TcpStream::connect(address).await.is_ok() {} }).await;
     let listener = TcpListener::bind(address).await.unwrap();
     let stream = within(listener.accept()).await.unwrap().0;
@@ -132,9 +132,9 @@ async fn lines_wait_for_a_server_that_is_away() {
     let line = within(lines.next_line()).await.unwrap().unwrap();
     assert!(line.starts_with("<30>1 1970-01-01T"), "{line}");
     assert!(line.ends_with(" mine - one"), "{line}");
-    // It hangs up: the next line goes over a new connection.
+    // After the server hangs up, the next line uses a new connection.
     drop(lines);
-    container.says(&["1 F two"]);
+    container.writes(&["1 F two"]);
     let stream = within(listener.accept()).await.unwrap().0;
     let mut lines = BufReader::new(stream).lines();
     let line = within(lines.next_line()).await.unwrap().unwrap();
@@ -148,18 +148,18 @@ async fn the_journal_gets_fields() {
     let mut container = Container::new();
     let path = container.dir.path().join("journal");
     let journal = UnixDatagram::bind(&path).unwrap();
-    container.says(&["2 F one", "1 P tw"]);
+    container.writes(&["2 F one", "1 P tw"]);
     container.ends();
-    let sent = Sent {
+    let metadata = LogMetadata {
         tag: "mine".to_owned(),
         fields: [("a.b".to_owned(), "c\nd".to_owned())].into(),
-        ..Sent::default()
+        ..LogMetadata::default()
     };
     let mut receiver = Receiver::Journald(journald::Journal {
         path,
         ..journald::Journal::default()
     });
-    within(follow_and_send(container.dir.path(), &sent, &mut receiver))
+    within(follow_and_send(container.dir.path(), &metadata, &mut receiver))
         .await
         .unwrap();
     let mut buffer = [0; 1000];
@@ -181,8 +181,8 @@ async fn the_journal_gets_fields() {
     );
 }
 
-/// Answers one request, and returns its body.
-async fn answer(listener: &TcpListener, status: &str) -> (String, Value) {
+/// Responds to one request, and returns its headers and body.
+async fn respond(listener: &TcpListener, status: &str) -> (String, Value) {
     let (mut stream, _) = within(listener.accept()).await.unwrap();
     let (mut head, mut size) = (String::new(), 0);
     let mut reader = BufReader::new(&mut stream);
@@ -201,13 +201,13 @@ async fn answer(listener: &TcpListener, status: &str) -> (String, Value) {
     }
     let mut body = vec![0; size];
     within(reader.read_exact(&mut body)).await.unwrap();
-    let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-    stream.write_all(answer.as_bytes()).await.unwrap();
+    let response = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+    stream.write_all(response.as_bytes()).await.unwrap();
     (head, serde_json::from_slice(&body).unwrap())
 }
 
 #[tokio::test]
-async fn a_collector_gets_what_it_was_too_busy_for() {
+async fn otlp_retries_after_a_503_response() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = [
@@ -218,11 +218,11 @@ async fn a_collector_gets_what_it_was_too_busy_for() {
         ("otlp-headers", "X-Scope-OrgID=me".to_owned()),
     ];
     let mut container = Container::new();
-    container.says(&["1 F one", "2 F two"]);
+    container.writes(&["1 F one", "2 F two"]);
     container.ends();
     let sending = tokio::spawn(container.sending(&to, "otlp"));
-    answer(&listener, "503 Busy").await;
-    let (head, body) = answer(&listener, "200 OK").await;
+    respond(&listener, "503 Busy").await;
+    let (head, body) = respond(&listener, "200 OK").await;
     within(sending).await.unwrap();
     assert!(
         head.starts_with("post /v1/logs ") && head.contains("x-scope-orgid: me"),
@@ -247,7 +247,7 @@ async fn an_endless_error_body_is_not_read() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let mut container = Container::new();
-    container.says(&["1 F one"]);
+    container.writes(&["1 F one"]);
     container.ends();
     let sending = tokio::spawn(container.sending(&[("otlp-endpoint", endpoint)], "otlp"));
     let (mut stream, _) = within(listener.accept()).await.unwrap();
@@ -265,12 +265,12 @@ async fn a_sender_that_panics_tries_again() {
         assert!(attempts.get() > 1, "a bug, on purpose");
         Ok(())
     };
-    keep_sending(container.dir.path(), &Sent::default(), attempt).await;
+    keep_sending(container.dir.path(), &LogMetadata::default(), attempt).await;
     assert_eq!(attempts.get(), 2);
 }
 
 #[test]
-fn what_is_said_of_a_container() {
+fn metadata_follows_the_tag_labels_and_env_options() {
     let config = |options: &[(&str, &str)]| {
         let options = options.iter();
         let options = options.map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
@@ -296,25 +296,25 @@ fn what_is_said_of_a_container() {
             filled: Vec::new(),
         }
     };
-    let sent = |options: &[(&str, &str)]| {
-        let sent = Sent::new(
+    let metadata = |options: &[(&str, &str)]| {
+        let metadata = LogMetadata::new(
             &config(options),
             "sha256:0123456789abcdef",
             &["A=1", "AB=2"],
         );
-        sent.map_err(|err| err.to_string()).map(Option::unwrap)
+        metadata.map_err(|err| err.to_string()).map(Option::unwrap)
     };
-    let tag = |tag: &str| sent(&[("tag", tag)]).map(|sent| sent.tag);
-    let plain = sent(&[]).unwrap();
+    let tag = |tag: &str| metadata(&[("tag", tag)]).map(|metadata| metadata.tag);
+    let plain = metadata(&[]).unwrap();
     assert_eq!(plain.tag, plain.id[..12]);
     assert!(plain.fields.is_empty());
     let filled = tag("{{.ImageName}}/{{ .Name }}/{{.ImageID}}").unwrap();
     assert_eq!(filled, "nginx/web.1.x/0123456789ab");
-    assert!(tag("{{.Nam}}").unwrap_err().contains("there is no .Nam"));
+    assert!(tag("{{.Nam}}").unwrap_err().contains("unknown placeholder .Nam"));
     let long = tag(&"{{.FullID}}".repeat(1000)).unwrap_err();
     assert!(long.contains("more than 4096 bytes"), "{long}");
     let chosen = [("labels", "team,other"), ("env-regex", "^A.$")];
-    let fields = sent(&chosen).unwrap().fields;
+    let fields = metadata(&chosen).unwrap().fields;
     assert_eq!(
         fields.into_iter().collect::<Vec<_>>(),
         [
@@ -323,7 +323,7 @@ fn what_is_said_of_a_container() {
         ]
     );
     assert!(
-        sent(&[("env-regex", "(")])
+        metadata(&[("env-regex", "(")])
             .unwrap_err()
             .contains("env-regex")
     );

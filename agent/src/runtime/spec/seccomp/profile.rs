@@ -1,4 +1,4 @@
-//! A filter of a person's own, in the form that Docker's clients send.
+//! Parses a custom seccomp profile in Docker's JSON format.
 
 use nix::sys::utsname::uname;
 use serde::Deserialize;
@@ -25,7 +25,7 @@ struct Architecture {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Entry {
-    /// The old form.
+    /// The legacy form of `names`.
     name: Option<String>,
     names: Option<Vec<String>>,
     action: Action,
@@ -43,15 +43,15 @@ struct Condition {
     min_kernel: Option<String>,
 }
 
-/// What conditions are about.
-struct Place<'a> {
+/// The facts that `includes` and `excludes` conditions are evaluated against.
+struct Environment<'a> {
     capabilities: &'a [&'a str],
-    /// As Docker calls it: "amd64".
+    /// Docker's name for the architecture, such as "amd64".
     architecture: &'a str,
     kernel: (u32, u32),
 }
 
-/// "5.10.0-28-amd64" is (5, 10).
+/// Parses a kernel release: "5.10.0-28-amd64" becomes (5, 10).
 fn version(text: &str) -> (u32, u32) {
     let mut numbers = text.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
     (
@@ -61,36 +61,36 @@ fn version(text: &str) -> (u32, u32) {
 }
 
 impl Condition {
-    fn has_capability(&self, place: &Place<'_>) -> impl Fn(&String) -> bool {
-        let held: Vec<String> = place.capabilities.iter().map(|&cap| cap.into()).collect();
+    fn has_capability(&self, env: &Environment<'_>) -> impl Fn(&String) -> bool {
+        let held: Vec<String> = env.capabilities.iter().map(|&cap| cap.into()).collect();
         move |cap| held.contains(cap)
     }
 
-    /// All of it is so.
-    fn holds(&self, place: &Place<'_>) -> bool {
+    /// Returns whether all parts of the condition hold.
+    fn holds(&self, env: &Environment<'_>) -> bool {
         let caps = self.caps.as_deref().unwrap_or_default();
         let arches = self.arches.as_deref().unwrap_or_default();
         let kernel = self.min_kernel.as_deref().map_or((0, 0), version);
-        caps.iter().all(self.has_capability(place))
-            && (arches.is_empty() || arches.iter().any(|arch| arch == place.architecture))
-            && place.kernel >= kernel
+        caps.iter().all(self.has_capability(env))
+            && (arches.is_empty() || arches.iter().any(|arch| arch == env.architecture))
+            && env.kernel >= kernel
     }
 
-    /// Any of it is so.
-    fn touches(&self, place: &Place<'_>) -> bool {
+    /// Returns whether any part of the condition holds.
+    fn touches(&self, env: &Environment<'_>) -> bool {
         let caps = self.caps.as_deref().unwrap_or_default();
         let arches = self.arches.as_deref().unwrap_or_default();
-        caps.iter().any(self.has_capability(place))
-            || arches.iter().any(|arch| arch == place.architecture)
-            || (self.min_kernel.as_deref()).is_some_and(|least| place.kernel >= version(least))
+        caps.iter().any(self.has_capability(env))
+            || arches.iter().any(|arch| arch == env.architecture)
+            || (self.min_kernel.as_deref()).is_some_and(|least| env.kernel >= version(least))
     }
 }
 
 impl Filter {
-    /// Reads a profile for a container with these capabilities, on a machine of this architecture ("x86_64").
+    /// Parses a profile for the given capabilities and architecture, such as "x86_64".
     ///
     /// # Errors
-    /// It is none; one sentence.
+    /// Fails if `text` is not a valid profile.
     pub(crate) fn of_profile(
         text: &str,
         capabilities: &[&str],
@@ -104,7 +104,7 @@ impl Filter {
             other => (other, ""),
         };
         let kernel = uname().map_or((0, 0), |name| version(&name.release().to_string_lossy()));
-        let place = Place {
+        let env = Environment {
             capabilities,
             architecture: docker,
             kernel,
@@ -120,8 +120,8 @@ impl Filter {
             entry
                 .includes
                 .as_ref()
-                .is_none_or(|only| only.holds(&place))
-                && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&place))
+                .is_none_or(|only| only.holds(&env))
+                && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&env))
         });
         let rule = |entry: Entry| Rule {
             names: entry
@@ -160,7 +160,7 @@ mod tests {
     }"#;
 
     #[test]
-    fn a_profile_of_ones_own_is_read_and_compiled() {
+    fn a_custom_profile_is_parsed_and_compiled() {
         let names = |filter: &Filter| -> Vec<String> {
             let rules = filter.syscalls.iter();
             rules.flat_map(|rule| rule.names.clone()).collect()

@@ -1,4 +1,4 @@
-//! The fake's side for people: containers that start again and again, and images with names.
+//! The fake runtime's support for standalone containers and the image service.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use tokio::sync::mpsc;
 
 use super::{FakeContainer, FakeRuntime, exited};
 use crate::owner::Owner;
-use crate::runtime::people::{
+use crate::runtime::image_service::{
     HistoryEntry, Image, Images, Progress, ProgressStream, PruneOptions, Removed,
 };
-use crate::runtime::personal::{
-    ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, PersonalRuntime,
+use crate::runtime::standalone::{
+    ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, StandaloneRuntime,
     ProcessTable, UnpackOptions,
 };
 use crate::runtime::{
@@ -36,7 +36,7 @@ impl FakeRuntime {
         }
     }
 
-    /// The name of an image, given that or its ID.
+    /// Returns the name of an image, given its name or ID.
     fn name_of(&self, image: &str) -> Result<String, RuntimeError> {
         let name = image.strip_prefix("sha256:").unwrap_or(image).to_owned();
         match self.look(|state| state.images.contains(&name)) {
@@ -60,9 +60,9 @@ impl FakeRuntime {
 }
 
 #[async_trait::async_trait]
-impl PersonalRuntime for FakeRuntime {
-    async fn lay_out(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
-        self.begin(format!("lay out {}", config.owner)).await;
+impl StandaloneRuntime for FakeRuntime {
+    async fn create_rootfs(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        self.begin(format!("create rootfs {}", config.owner)).await;
         self.name_of(&config.spec.image)?;
         self.change(|state| {
             let container = FakeContainer {
@@ -76,8 +76,8 @@ impl PersonalRuntime for FakeRuntime {
         Ok(())
     }
 
-    async fn renew(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
-        self.begin(format!("renew {}", config.owner)).await;
+    async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+        self.begin(format!("prepare start {}", config.owner)).await;
         if let ContainerState::Running { .. } = self.known(&config.owner)?.state {
             return Err(RuntimeError::Conflict(format!(
                 "container {} is running",
@@ -96,7 +96,7 @@ impl PersonalRuntime for FakeRuntime {
         Ok(())
     }
 
-    /// What is written to it comes back.
+    /// Echoes input back as output.
     async fn attach(&self, owner: &Owner, stdin: bool) -> Result<ExecSession, RuntimeError> {
         self.begin(format!("attach {owner}")).await;
         let runs = self.running(owner).is_ok();
@@ -106,7 +106,7 @@ impl PersonalRuntime for FakeRuntime {
         let (id, mut state) = (owner.to_string(), self.state.subscribe());
         let before = self.look(|state| state.starts.get(&id).copied().unwrap_or(0));
         let before = before - u32::from(runs);
-        // Ends with the container, or with the client.
+        // Ends when the container exits or the client disconnects.
         tokio::spawn(async move {
             let ended = state.wait_for(|state| match state.containers.get(&id) {
                 None => true,
@@ -149,7 +149,7 @@ impl PersonalRuntime for FakeRuntime {
         self.running(owner)
     }
 
-    /// KILL and TERM end it.
+    /// Only SIGKILL and SIGTERM stop the container.
     async fn kill(&self, owner: &Owner, signal: i32) -> Result<(), RuntimeError> {
         self.begin(format!("kill {owner} {signal}")).await;
         self.running(owner)?;
@@ -234,7 +234,7 @@ impl PersonalRuntime for FakeRuntime {
         self.known(owner).map(|_| Vec::new())
     }
 
-    async fn renew_names(&self, owner: &Owner, _: String, _: String) -> Result<(), RuntimeError> {
+    async fn update_dns_files(&self, owner: &Owner, _: String, _: String) -> Result<(), RuntimeError> {
         self.known(owner).map(drop)
     }
 
@@ -253,7 +253,7 @@ impl PersonalRuntime for FakeRuntime {
 
     async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError> {
         self.known(owner)?;
-        Err(nothing_at(path))
+        Err(no_such_path(path))
     }
 
     async fn read_archive(
@@ -262,7 +262,7 @@ impl PersonalRuntime for FakeRuntime {
         path: &str,
     ) -> Result<(PathStat, ByteStream), RuntimeError> {
         self.known(owner)?;
-        Err(nothing_at(path))
+        Err(no_such_path(path))
     }
 
     async fn write_archive(
@@ -295,8 +295,8 @@ impl PersonalRuntime for FakeRuntime {
     }
 }
 
-/// It has no files.
-fn nothing_at(path: &str) -> RuntimeError {
+/// The error for any path: fake containers have no files.
+fn no_such_path(path: &str) -> RuntimeError {
     RuntimeError::NoSuchPath(format!("Could not find the file {path} in container"))
 }
 

@@ -1,9 +1,10 @@
-//! What layers take from those below them, which overlayfs does not know.
+//! Implicit directories and cross-layer hard links, which overlayfs cannot represent.
 //!
-//! Many builders write a layer of files without the directories that they are in, and some write hard links to
-//! files of earlier layers. Overlayfs takes a directory's owner and mode from the topmost layer that has it, so
-//! `/tmp` would be closed to users because of one file in it. So an image with such layers gets one more on
-//! top, the *supplement*: these directories as they should be, and these links. Blocking; touches only the given
+//! Many builders write files into a layer without entries for their parent directories, and some
+//! write hard links to files in lower layers. Overlayfs takes a directory's owner and mode from the
+//! topmost layer that has it, so one such file in `/tmp` would make `/tmp` unwritable for users. An
+//! image with such layers therefore gets an extra top layer, the *supplement*, which holds these
+//! directories with the correct owner and mode, and these links. Blocking; touches only the given
 //! directories.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -19,31 +20,33 @@ use nix::unistd::{Gid, Uid, fchown, linkat};
 use serde::{Deserialize, Serialize};
 use xattr::FileExt;
 
-use crate::runtime::tree::{self, OPAQUE_MARK, is_removed};
+use crate::runtime::tree::{self, OPAQUE_XATTR, is_whiteout};
 
-/// What a layer has at a path, with the number of that layer.
+/// The index of the layer that provides a path, and the path's metadata in that layer.
 type Found = (usize, FileStat);
 
-/// Hard links that lead to each other.
+/// Maximum length of a chain of hard links.
 const MAX_STEPS: usize = 100;
 
-/// What one layer takes from those below it. Paths have no links on their way.
+/// The entries of a layer that depend on lower layers. Paths contain no symlinks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Borrowed {
-    /// Directories that the layer has files in and says nothing about: owner and mode are those from below.
+pub(crate) struct ImplicitEntries {
+    /// Directories that contain files of this layer but have no tar entry. They inherit owner and
+    /// mode from lower layers.
     pub directories: BTreeSet<PathBuf>,
-    /// Hard links to files that are not in the layer, with their targets. An empty file holds the place.
+    /// Hard links to files in lower layers, with their targets. The layer has an empty placeholder
+    /// file for each.
     pub links: BTreeMap<PathBuf, PathBuf>,
 }
 
-/// As it is on disk: paths are bytes.
+/// The on-disk form of [`ImplicitEntries`], with paths as bytes.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     directories: Vec<Vec<u8>>,
     links: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Borrowed {
+impl ImplicitEntries {
     pub fn is_empty(&self) -> bool {
         self.directories.is_empty() && self.links.is_empty()
     }
@@ -77,33 +80,33 @@ impl Borrowed {
 
 /// An unpacked layer.
 pub(crate) struct Layer {
-    /// Its files.
+    /// The layer's root directory.
     pub files: OwnedFd,
-    pub borrowed: Borrowed,
+    pub implicit: ImplicitEntries,
 }
 
-/// Writes the supplement of these layers, lowest first, into the empty directory `target`.
-/// Returns `false` if they need none.
+/// Writes the supplement for `layers` (lowest first) into the empty directory `target`. Returns
+/// `false` if no supplement is needed.
 pub(crate) fn supplement(layers: &[Layer], target: &Path) -> io::Result<bool> {
     let mut stack = Stack::new(layers);
     let target: OwnedFd = File::open(target)?.into();
     let mut needed = false;
-    let borrowed = layers.iter().flat_map(|layer| &layer.borrowed.directories);
-    let borrowed: BTreeSet<&PathBuf> = borrowed.collect();
-    for path in borrowed {
+    let implicit = layers.iter().flat_map(|layer| &layer.implicit.directories);
+    let implicit: BTreeSet<&PathBuf> = implicit.collect();
+    for path in implicit {
         let shown = stack.directories(path)?.first().copied();
         let right = stack.owner_of(path)?;
         if let (Some(shown), Some(right)) = (shown, right)
             && shown != right
-            && stack.rights(shown, path)? != stack.rights(right, path)?
+            && stack.mode_and_owner(shown, path)? != stack.mode_and_owner(right, path)?
         {
             stack.copy_directory(path, &target)?;
             needed = true;
         }
     }
     for (number, layer) in layers.iter().enumerate() {
-        for (path, link) in &layer.borrowed.links {
-            // Unless a later layer has something else there.
+        for (path, link) in &layer.implicit.links {
+            // Skip the link if a higher layer replaces it.
             let shown = stack.find(path, layers.len())?;
             if shown.is_some_and(|(top, _)| top == number) {
                 stack.link(path, link, number, &target)?;
@@ -114,15 +117,15 @@ pub(crate) fn supplement(layers: &[Layer], target: &Path) -> io::Result<bool> {
     Ok(needed)
 }
 
-/// Layers over each other.
+/// A stack of layers, merged as overlayfs would merge them.
 pub(crate) struct Stack<'a> {
     layers: &'a [Layer],
-    /// What [`Stack::directories`] has found.
+    /// Cached results of [`Stack::directories`].
     directories: HashMap<PathBuf, Vec<usize>>,
 }
 
 impl<'a> Stack<'a> {
-    /// Lowest first.
+    /// Creates a stack from `layers`, lowest first.
     pub fn new(layers: &'a [Layer]) -> Self {
         Self {
             layers,
@@ -130,13 +133,13 @@ impl<'a> Stack<'a> {
         }
     }
 
-    /// What all layers together show at `path`.
+    /// Returns the metadata of `path` in the merged view.
     pub fn shown(&self, path: &Path) -> io::Result<Option<FileStat>> {
         let found = self.find(path, self.layers.len())?;
         Ok(found.map(|(_, stat)| stat))
     }
 
-    /// The names that they may show in the directory at `path`; of some, a layer says that they are removed.
+    /// Returns the names in the directory `path` across all visible layers, including whiteouts.
     pub fn names(&mut self, path: &Path) -> io::Result<BTreeSet<PathBuf>> {
         let mut names = BTreeSet::new();
         for number in self.directories(path)? {
@@ -148,7 +151,7 @@ impl<'a> Stack<'a> {
         Ok(names)
     }
 
-    /// The layers whose directory at `path` is visible, the topmost first.
+    /// Returns the layers whose directory at `path` is visible, topmost first.
     fn directories(&mut self, path: &Path) -> io::Result<Vec<usize>> {
         let known = |dir: &&Path| self.directories.contains_key(*dir);
         let unknown: Vec<&Path> = path.ancestors().take_while(|dir| !known(dir)).collect();
@@ -162,7 +165,7 @@ impl<'a> Stack<'a> {
         Ok(self.directories[path].clone())
     }
 
-    /// What is at `path` in the lowest `count` layers, and the number of the one that shows it.
+    /// Looks up `path` in the merged view of the lowest `count` layers.
     fn find(&self, path: &Path, count: usize) -> io::Result<Option<Found>> {
         let mut visible: Vec<usize> = (0..count).rev().collect();
         let mut found = None;
@@ -177,16 +180,16 @@ impl<'a> Stack<'a> {
         Ok(found)
     }
 
-    /// From the layers in which the directory above `path` is visible to what is at `path`, and to those in which
-    /// that is a visible directory.
+    /// Looks up `path` in the layers `above`, in which its parent is visible. Returns the topmost
+    /// entry and the layers in which `path` is a visible directory.
     fn step(&self, above: &[usize], path: &Path) -> io::Result<(Option<Found>, Vec<usize>)> {
         let (mut found, mut directories) = (None, Vec::new());
         for &number in above {
             let files = &self.layers[number].files;
-            let Some(stat) = tree::look(files, path)? else {
+            let Some(stat) = tree::lstat(files, path)? else {
                 continue;
             };
-            if is_removed(&stat) {
+            if is_whiteout(&stat) {
                 break;
             }
             found = found.or(Some((number, stat)));
@@ -195,34 +198,35 @@ impl<'a> Stack<'a> {
             }
             directories.push(number);
             let directory = File::from(tree::open_dir(files, path)?);
-            if directory.get_xattr(OPAQUE_MARK)?.is_some() {
+            if directory.get_xattr(OPAQUE_XATTR)?.is_some() {
                 break;
             }
         }
         Ok((found, directories))
     }
 
-    /// The layer that says whose directory `path` is.
+    /// Returns the layer that defines the owner and mode of the directory `path`.
     fn owner_of(&mut self, path: &Path) -> io::Result<Option<usize>> {
         let directories = self.directories(path)?;
-        let says = |number: &&usize| !self.layers[**number].borrowed.directories.contains(path);
-        let owner = directories.iter().find(says).or(directories.last());
+        let is_explicit = |number: &&usize| !self.layers[**number].implicit.directories.contains(path);
+        let owner = directories.iter().find(is_explicit).or(directories.last());
         Ok(owner.copied())
     }
 
-    /// Mode, user and group of the directory in this layer.
-    fn rights(&self, number: usize, path: &Path) -> io::Result<Option<(u32, u32, u32)>> {
-        let stat = tree::look(&self.layers[number].files, path)?;
+    /// Returns the mode, UID and GID of the directory `path` in layer `number`.
+    fn mode_and_owner(&self, number: usize, path: &Path) -> io::Result<Option<(u32, u32, u32)>> {
+        let stat = tree::lstat(&self.layers[number].files, path)?;
         Ok(stat.map(|stat| (stat.st_mode & 0o7777, stat.st_uid, stat.st_gid)))
     }
 
-    /// Makes the directory and those above it, each as it should be.
+    /// Creates the directory `path` and its parents in `target`, with the correct owners, modes and
+    /// attributes.
     fn copy_directory(&mut self, path: &Path, target: impl AsFd) -> io::Result<()> {
         tree::make_dirs(&target, path, |made| {
             let Some(number) = self.owner_of(made)? else {
                 return Ok(());
             };
-            let Some((mode, uid, gid)) = self.rights(number, made)? else {
+            let Some((mode, uid, gid)) = self.mode_and_owner(number, made)? else {
                 return Ok(());
             };
             let from = File::from(tree::open_dir(&self.layers[number].files, made)?);
@@ -230,7 +234,7 @@ impl<'a> Stack<'a> {
             fchown(&to, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
             fchmod(&to, Mode::from_bits_truncate(mode))?;
             for name in from.list_xattr()? {
-                // Overlayfs' own marks are about the layer that they are in.
+                // Overlayfs attributes apply only to the layer that they are in.
                 if !name.as_bytes().starts_with(b"trusted.")
                     && let Some(value) = from.get_xattr(&name)?
                 {
@@ -241,7 +245,8 @@ impl<'a> Stack<'a> {
         })
     }
 
-    /// Makes the hard link that layer `number` has at `path`, to a file of a layer below.
+    /// Creates in `target` the hard link that layer `number` has at `path`, which points to `to` in
+    /// a lower layer.
     fn link(
         &mut self,
         path: &Path,
@@ -251,19 +256,19 @@ impl<'a> Stack<'a> {
     ) -> io::Result<()> {
         let failed = |why: &str| {
             let text = format!("a hard link to {}, {why}", to.display());
-            tree::named(path, io::Error::other(text))
+            tree::with_path(path, io::Error::other(text))
         };
         let mut file = to;
         for _ in 0..MAX_STEPS {
-            // One link may lead to another.
-            if let Some(next) = self.layers[number].borrowed.links.get(file) {
+            // The target may itself be a cross-layer link.
+            if let Some(next) = self.layers[number].implicit.links.get(file) {
                 file = next;
                 continue;
             }
             let Some((found, stat)) = self.find(file, number)? else {
-                return Err(failed("which is in no layer"));
+                return Err(failed("which does not exist in any layer"));
             };
-            if self.layers[found].borrowed.links.contains_key(file) {
+            if self.layers[found].implicit.links.contains_key(file) {
                 number = found;
                 continue;
             }
@@ -278,6 +283,6 @@ impl<'a> Stack<'a> {
             linkat(&from, from_name, &parent, name, AtFlags::empty())?;
             return Ok(());
         }
-        Err(failed("which leads to itself"))
+        Err(failed("which is part of a link cycle"))
     }
 }

@@ -1,4 +1,5 @@
-//! People's own containers against a real kernel: started again, joined, paused, looked into. Needs root.
+//! Tests of the runtime's standalone container operations on a real kernel: restart, attach, pause
+//! and file access. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use support::{Host, eventually, exec, exec_with, is_alive, output};
 use swarm_agent::owner::Owner;
-use swarm_agent::runtime::personal::{ByteStream, ChangeKind, PersonalRuntime, UnpackOptions};
+use swarm_agent::runtime::standalone::{ByteStream, ChangeKind, StandaloneRuntime, UnpackOptions};
 use swarm_agent::runtime::{
     ContainerConfig, ContainerState, ExecConfig, ExecInput, ExecOutput, ExecSession, OciRuntime,
     Runtime, RuntimeError,
@@ -20,8 +21,8 @@ use swarm_agent::runtime::{
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements, Resources, Ulimit};
 
-/// A container of a person's, laid out.
-async fn lay_out(
+/// Creates a standalone container that runs `script`, without starting it.
+async fn create_rootfs(
     host: &Host,
     runtime: &OciRuntime,
     script: &str,
@@ -32,12 +33,12 @@ async fn lay_out(
     let mut config = host.container(&image, &["sh", "-c", script]);
     config.owner = Owner::Container(ContainerId::random());
     change(&mut config);
-    runtime.lay_out(&config).await.unwrap();
+    runtime.create_rootfs(&config).await.unwrap();
     config
 }
 
 async fn start(runtime: &OciRuntime, config: &ContainerConfig) -> i32 {
-    runtime.renew(config).await.unwrap();
+    runtime.prepare_start(config).await.unwrap();
     runtime.start(&config.owner).await.unwrap()
 }
 
@@ -45,8 +46,8 @@ async fn ended(runtime: &OciRuntime, config: &ContainerConfig) -> i32 {
     runtime.wait(&config.owner).await.unwrap().code
 }
 
-/// What it says until its end, and its exit code.
-async fn hear(session: &mut ExecSession) -> (String, Option<i32>) {
+/// Reads the session to its end. Returns the output and the exit code.
+async fn read_to_exit(session: &mut ExecSession) -> (String, Option<i32>) {
     let mut text = String::new();
     loop {
         match session.output.recv().await {
@@ -59,7 +60,7 @@ async fn hear(session: &mut ExecSession) -> (String, Option<i32>) {
     }
 }
 
-async fn hear_until(session: &mut ExecSession, word: &str) -> String {
+async fn read_until(session: &mut ExecSession, word: &str) -> String {
     let mut text = String::new();
     while !text.contains(word) {
         match session.output.recv().await {
@@ -72,7 +73,7 @@ async fn hear_until(session: &mut ExecSession, word: &str) -> String {
     text
 }
 
-async fn say(session: &ExecSession, text: &str) {
+async fn send_input(session: &ExecSession, text: &str) {
     let text = Bytes::copy_from_slice(text.as_bytes());
     session.input.send(ExecInput::Stdin(text)).await.unwrap();
 }
@@ -82,14 +83,14 @@ async fn a_container_starts_again_with_its_files_and_its_log() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "echo x >> /kept; wc -l < /kept; cat /etc/hosts; exit 3";
-    let mut config = lay_out(&host, &runtime, script, |_| {}).await;
+    let mut config = create_rootfs(&host, &runtime, script, |_| {}).await;
     let state = runtime.list().await.unwrap()[0].state.clone();
     assert_eq!(state, ContainerState::Created);
     assert!(runtime.wait(&config.owner).await.is_err());
     config.etc_hosts = "first\n".into();
     start(&runtime, &config).await;
     assert_eq!(ended(&runtime, &config).await, 3);
-    // As after a reboot, and with another agent.
+    // Simulate a reboot and a new agent.
     drop(runtime);
     fs::remove_dir_all(&host.config.run).unwrap();
     let runtime = host.runtime();
@@ -100,9 +101,9 @@ async fn a_container_starts_again_with_its_files_and_its_log() {
     start(&runtime, &config).await;
     assert_eq!(ended(&runtime, &config).await, 3);
     assert_eq!(output(&runtime, &config).await, "1\nfirst\n2\nsecond\n");
-    // Made ready, and given up before its start: it has ended as it had.
-    runtime.renew(&config).await.unwrap();
-    runtime.renew(&config).await.unwrap();
+    // Preparing a start that never happens keeps the previous exit status.
+    runtime.prepare_start(&config).await.unwrap();
+    runtime.prepare_start(&config).await.unwrap();
     assert!(matches!(
         runtime.list().await.unwrap()[0].state,
         ContainerState::Exited(exit) if exit.code == 3
@@ -113,49 +114,49 @@ async fn a_container_starts_again_with_its_files_and_its_log() {
 }
 
 #[tokio::test]
-async fn who_joins_before_the_start_misses_nothing_and_the_log_has_it_too() {
+async fn a_client_attached_before_the_start_and_the_log_get_all_output() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "echo begin; cat; echo end";
-    let config = lay_out(&host, &runtime, script, |config| {
+    let config = create_rootfs(&host, &runtime, script, |config| {
         config.host.open_stdin = true;
         config.host.stdin_once = true;
     })
     .await;
     let mut first = runtime.attach(&config.owner, true).await.unwrap();
     let mut other = runtime.attach(&config.owner, false).await.unwrap();
-    say(&first, "hello\n").await;
+    send_input(&first, "hello\n").await;
     first.input.send(ExecInput::Close).await.unwrap();
     start(&runtime, &config).await;
     let expected = ("begin\nhello\nend\n".to_owned(), Some(0));
-    assert_eq!(hear(&mut first).await, expected);
-    assert_eq!(hear(&mut other).await, expected);
+    assert_eq!(read_to_exit(&mut first).await, expected);
+    assert_eq!(read_to_exit(&mut other).await, expected);
     assert_eq!(output(&runtime, &config).await, expected.0);
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_holds_up_nobody() {
+async fn a_slow_client_blocks_neither_the_container_nor_other_clients() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "head -c 20000000 /dev/zero | tr '\\0' x; echo; echo end";
-    let config = lay_out(&host, &runtime, script, |_| {}).await;
+    let config = create_rootfs(&host, &runtime, script, |_| {}).await;
     let mut lazy = runtime.attach(&config.owner, false).await.unwrap();
     let mut other = runtime.attach(&config.owner, false).await.unwrap();
     start(&runtime, &config).await;
-    let (text, code) = hear(&mut other).await;
+    let (text, code) = read_to_exit(&mut other).await;
     assert_eq!((text.len(), code), (20_000_005, Some(0)));
     assert_eq!(ended(&runtime, &config).await, 0);
     runtime.remove(&config.owner).await.unwrap();
-    // Late, and after the container's removal: all of it.
-    let (text, code) = hear(&mut lazy).await;
+    // The slow client gets all output, even after the container is removed.
+    let (text, code) = read_to_exit(&mut lazy).await;
     assert_eq!((text.len(), code), (20_000_005, Some(0)));
 }
 
 #[tokio::test]
-async fn a_terminal_is_joined_left_and_joined_again_by_another_agent() {
+async fn a_terminal_can_be_reattached_after_an_agent_restart() {
     let host = Host::new();
     let runtime = host.runtime();
-    let config = lay_out(&host, &runtime, "exec sh", |config| {
+    let config = create_rootfs(&host, &runtime, "exec sh", |config| {
         config.spec.tty = true;
         config.host.open_stdin = true;
         config.host.stdin_once = true;
@@ -164,8 +165,8 @@ async fn a_terminal_is_joined_left_and_joined_again_by_another_agent() {
     let mut session = runtime.attach(&config.owner, true).await.unwrap();
     let pid = start(&runtime, &config).await;
     runtime.resize(&config.owner, 31, 101).await.unwrap();
-    say(&session, "stty size; test -t 0 && echo term''inal\n").await;
-    let text = hear_until(&mut session, "terminal").await;
+    send_input(&session, "stty size; test -t 0 && echo term''inal\n").await;
+    let text = read_until(&mut session, "terminal").await;
     assert!(text.contains("31 101"), "{text}");
     drop(session);
     drop(runtime);
@@ -173,8 +174,8 @@ async fn a_terminal_is_joined_left_and_joined_again_by_another_agent() {
     let mut session = runtime.attach(&config.owner, true).await.unwrap();
     assert_eq!(session.pid, pid);
     session.input.send(ExecInput::Resize(10, 20)).await.unwrap();
-    say(&session, "stty size; exit 4\n").await;
-    let (text, code) = hear(&mut session).await;
+    send_input(&session, "stty size; exit 4\n").await;
+    let (text, code) = read_to_exit(&mut session).await;
     assert!(text.contains("10 20"), "{text}");
     assert_eq!(code, Some(4));
 }
@@ -184,7 +185,7 @@ async fn a_container_is_paused_limited_measured_and_killed() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "while :; do echo tick; sleep 0.01; done";
-    let config = lay_out(&host, &runtime, script, |_| {}).await;
+    let config = create_rootfs(&host, &runtime, script, |_| {}).await;
     let owner = &config.owner;
     assert!(matches!(
         runtime.pause(owner).await,
@@ -222,7 +223,7 @@ async fn a_container_is_paused_limited_measured_and_killed() {
         .position(|title| title == "CMD")
         .unwrap();
     assert!(table.processes[0][command].contains("sh -c"), "{table:?}");
-    // Also one that is paused dies.
+    // SIGKILL also kills a paused container.
     runtime.pause(owner).await.unwrap();
     runtime.kill(owner, libc::SIGKILL).await.unwrap();
     assert_eq!(ended(&runtime, &config).await, 137);
@@ -230,10 +231,10 @@ async fn a_container_is_paused_limited_measured_and_killed() {
 }
 
 #[tokio::test]
-async fn a_process_inside_is_privileged_or_goes_on_alone() {
+async fn an_exec_can_be_privileged_or_detached() {
     let host = Host::new();
     let runtime = host.runtime();
-    let config = lay_out(&host, &runtime, "sleep 1000", |_| {}).await;
+    let config = create_rootfs(&host, &runtime, "sleep 1000", |_| {}).await;
     start(&runtime, &config).await;
     let command = |script: &str| ["sh", "-c", script].map(str::to_owned).to_vec();
     let capabilities = "grep -E 'CapEff|Seccomp:' /proc/self/status";
@@ -268,7 +269,7 @@ async fn a_process_inside_is_privileged_or_goes_on_alone() {
         ..ExecConfig::default()
     };
     let mut session = runtime.exec(&config.owner, short).await.unwrap();
-    assert_eq!(hear(&mut session).await, (String::new(), Some(9)));
+    assert_eq!(read_to_exit(&mut session).await, (String::new(), Some(9)));
     runtime.remove(&config.owner).await.unwrap();
     eventually("the detached process has ended", || !is_alive(pid));
 }
@@ -306,7 +307,7 @@ async fn unpacked(mut stream: ByteStream) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
-async fn files_are_copied_in_and_out_whether_it_runs_or_not_and_none_beside_it() {
+async fn cp_works_on_running_and_stopped_containers_and_never_escapes() {
     let host = Host::new();
     let runtime = host.runtime();
     let volume = host.dir.path().join("volume");
@@ -315,7 +316,7 @@ async fn files_are_copied_in_and_out_whether_it_runs_or_not_and_none_beside_it()
     fs::create_dir(&outside).unwrap();
     let script = format!("ln -s {} /way-out; sleep 1000", outside.display());
     let source = volume.to_string_lossy().into_owned();
-    let config = lay_out(&host, &runtime, &script, |config| {
+    let config = create_rootfs(&host, &runtime, &script, |config| {
         config.spec.mounts.push(swarm_proto::v1::Mount {
             r#type: swarm_proto::v1::MountType::Bind.into(),
             source,
@@ -360,7 +361,7 @@ async fn files_are_copied_in_and_out_whether_it_runs_or_not_and_none_beside_it()
             Err(RuntimeError::NoSuchPath(_))
         ));
     }
-    // Its link leads into the container, where there is no such directory.
+    // The symlink resolves inside the container, where its target does not exist.
     let files = archive(&[("evil", "x")]);
     let refused = runtime
         .write_archive(owner, "/way-out", options, files)
@@ -401,10 +402,10 @@ async fn files_are_copied_in_and_out_whether_it_runs_or_not_and_none_beside_it()
 }
 
 #[tokio::test]
-async fn an_empty_volume_gets_what_the_image_has_there() {
+async fn an_empty_volume_is_populated_from_the_image() {
     let host = Host::new();
     let runtime = host.runtime();
-    let config = lay_out(&host, &runtime, "true", |_| {}).await;
+    let config = create_rootfs(&host, &runtime, "true", |_| {}).await;
     let volume = host.dir.path().join("volume");
     fs::create_dir(&volume).unwrap();
     let fill = async |path: &str| runtime.fill_volume(&config.owner, path, &volume).await;
@@ -418,11 +419,11 @@ async fn an_empty_volume_gets_what_the_image_has_there() {
 }
 
 #[tokio::test]
-async fn what_a_person_allows_is_what_the_container_has() {
+async fn host_options_take_effect_in_the_container() {
     let host = Host::new();
     let runtime = host.runtime();
     let run = async |script: &str, change: &dyn Fn(&mut ContainerConfig)| {
-        let config = lay_out(&host, &runtime, script, |config| change(config)).await;
+        let config = create_rootfs(&host, &runtime, script, |config| change(config)).await;
         start(&runtime, &config).await;
         ended(&runtime, &config).await;
         let text = output(&runtime, &config).await;
@@ -482,7 +483,7 @@ async fn what_a_person_allows_is_what_the_container_has() {
         let mut config = host.container(&host.serve_busybox(), &["true"]);
         config.owner = Owner::Container(ContainerId::random());
         change(&mut config);
-        let refused = runtime.lay_out(&config).await.unwrap_err();
+        let refused = runtime.create_rootfs(&config).await.unwrap_err();
         assert!(refused.is_fatal(), "{refused}");
         refused.to_string()
     };
@@ -499,15 +500,15 @@ async fn what_a_person_allows_is_what_the_container_has() {
 }
 
 #[tokio::test]
-async fn containers_share_processes_and_memory_if_they_are_told_to() {
+async fn containers_can_share_pid_and_ipc_namespaces() {
     let host = Host::new();
     let runtime = host.runtime();
     let script = "echo secret > /dev/shm/note; exec sleep 1000";
-    let one = lay_out(&host, &runtime, script, |_| {}).await;
+    let one = create_rootfs(&host, &runtime, script, |_| {}).await;
     start(&runtime, &one).await;
     let with = format!("container:{}", one.owner);
     let script = "until cat /dev/shm/note 2>/dev/null; do :; done; ps | grep -c 'sleep 100[0]'";
-    let other = lay_out(&host, &runtime, script, |config| {
+    let other = create_rootfs(&host, &runtime, script, |config| {
         config.host.ipc_mode.clone_from(&with);
         config.host.pid_mode = with;
     })

@@ -1,6 +1,7 @@
-//! Credentials from programs on the node, as Docker's clients have them: `docker-credential-NAME`, or the program's path.
+//! Registry credentials from Docker credential helpers on the node, configured as a path or as the
+//! NAME in `docker-credential-NAME`.
 //!
-//! What such a program says is fresh, where a password that was sent with a service may have expired.
+//! A helper returns fresh credentials, whereas those stored with a service may have expired.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -11,33 +12,34 @@ use swarm_proto::v1::RegistryAuth;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long a program may take: some ask a service on the net.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for a helper. Some helpers call a network service.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What Docker's clients call Docker's registry.
+/// The server name that Docker clients use for Docker Hub.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// What these programs print when they have nothing.
+/// The message that helpers print when they have no credentials for a registry.
 const NOT_FOUND: &str = "credentials not found in native keychain";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct Response {
     #[serde(default)]
     username: String,
     secret: String,
 }
 
-/// What a registry is shown.
+/// The credentials to send to a registry.
 #[derive(Default)]
 pub(super) struct Credentials {
     pub auth: Option<RegistryAuth>,
-    /// Why the program gave none, with its name; else empty.
-    pub trouble: String,
+    /// The helper's name and error message if it failed; otherwise empty.
+    pub helper_error: String,
 }
 
 impl Credentials {
-    /// Those of the program for `registry`, if there is one in `helpers`, else those that were `given`.
+    /// Gets credentials from the helper configured for `registry`. Falls back to `given` if there
+    /// is no helper or it returns none.
     pub async fn find(
         helpers: &BTreeMap<String, String>,
         registry: &str,
@@ -45,7 +47,7 @@ impl Credentials {
     ) -> Self {
         let given = Self {
             auth: given.cloned(),
-            trouble: String::new(),
+            helper_error: String::new(),
         };
         let Some(name) = helpers.get(registry) else {
             return given;
@@ -54,14 +56,14 @@ impl Credentials {
             true => name.clone(),
             false => format!("docker-credential-{name}"),
         };
-        let answer = tokio::time::timeout(PATIENCE, run(&program, registry)).await;
-        match answer.unwrap_or_else(|_| Err(format!("no answer within {PATIENCE:?}"))) {
+        let response = tokio::time::timeout(TIMEOUT, run(&program, registry)).await;
+        match response.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}"))) {
             Ok(None) => given,
             Ok(auth) => Self { auth, ..given },
             Err(reason) => {
-                tracing::warn!(program, reason, "no credentials for {registry}");
-                let trouble = format!("{program}: {reason}");
-                Self { trouble, ..given }
+                tracing::warn!(program, reason, "credential helper failed for {registry}");
+                let helper_error = format!("{program}: {reason}");
+                Self { helper_error, ..given }
             }
         }
     }
@@ -81,30 +83,30 @@ async fn run(program: &str, registry: &str) -> Result<Option<RegistryAuth>, Stri
         other => other,
     };
     if let Some(mut stdin) = child.stdin.take() {
-        // It may answer without reading.
+        // The helper may exit without reading its input.
         let _ = stdin.write_all(server.as_bytes()).await;
     }
     let output = child.wait_with_output().await;
     let output = output.map_err(|err| err.to_string())?;
     if !output.status.success() {
-        let said = [output.stdout, output.stderr].concat();
-        let said = String::from_utf8_lossy(&said).trim().to_owned();
-        return match said.contains(NOT_FOUND) {
+        let message = [output.stdout, output.stderr].concat();
+        let message = String::from_utf8_lossy(&message).trim().to_owned();
+        return match message.contains(NOT_FOUND) {
             true => Ok(None),
-            false => Err(format!("{}: {said}", output.status)),
+            false => Err(format!("{}: {message}", output.status)),
         };
     }
-    // Without what it printed, which is secret.
-    let answer: Answer = serde_json::from_slice(&output.stdout)
-        .map_err(|_| "its answer is not {\"Username\": …, \"Secret\": …}".to_owned())?;
-    Ok(Some(match answer.username.as_str() {
+    // The error must not include the helper's output, which is secret.
+    let response: Response = serde_json::from_slice(&output.stdout)
+        .map_err(|_| "invalid response: expected {\"Username\": …, \"Secret\": …}".to_owned())?;
+    Ok(Some(match response.username.as_str() {
         "<token>" => RegistryAuth {
-            identity_token: answer.secret,
+            identity_token: response.secret,
             ..RegistryAuth::default()
         },
         _ => RegistryAuth {
-            username: answer.username,
-            password: answer.secret,
+            username: response.username,
+            password: response.secret,
             ..RegistryAuth::default()
         },
     }))

@@ -1,4 +1,5 @@
-//! What a program inside a container sees, may do and cannot do: as in Docker Engine, and never weaker. Needs root.
+//! Tests of the environment and confinement inside a container, which must match Docker Engine and
+//! never be weaker. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -15,8 +16,8 @@ use support::{Host, Layer, Tar, busybox, exec, exec_with, run};
 use swarm_agent::runtime::{ContainerConfig, ExecConfig, OciEngine, OciRuntime, Runtime};
 use swarm_proto::v1::{Mount, MountType, Resources};
 
-/// Runs a script in a container made by `change`, and returns what it said.
-async fn says(
+/// Runs a script in a container configured by `change`, and returns its output.
+async fn run_script(
     host: &Host,
     runtime: &OciRuntime,
     script: &str,
@@ -30,8 +31,8 @@ async fn says(
     text
 }
 
-/// The same in a process that enters a running container.
-async fn says_later(
+/// Runs a script by `exec` in a container configured by `change`, and returns its output.
+async fn exec_script(
     host: &Host,
     runtime: &OciRuntime,
     script: &str,
@@ -71,7 +72,7 @@ fn tmpfs(target: &str) -> Mount {
     }
 }
 
-/// Ours and a program like it.
+/// Returns the built-in OCI runtime and `runc`.
 fn engines() -> [OciEngine; 2] {
     [OciEngine::Builtin, OciEngine::Path("/usr/sbin/runc".into())]
 }
@@ -113,7 +114,7 @@ async fn no_limit_can_be_lifted_from_inside() {
         let found = before.iter().find(|(other, _)| other == name);
         found.map(|(_, text)| text.trim().to_owned())
     };
-    // Swap: as much again as memory. Version 1 counts both together.
+    // The swap limit equals the memory limit. Cgroup v1 reports their sum.
     let swap = value("memory.memsw.limit_in_bytes").or_else(|| value("memory.swap.max"));
     let swap = swap.expect("this kernel counts swap");
     assert!(["134217728", "67108864"].contains(&swap.as_str()), "{swap}");
@@ -152,8 +153,8 @@ async fn a_process_has_exactly_the_groups_of_its_user() {
             let expected = format!(
                 "Uid:\t{uid}\t{uid}\t{uid}\t{uid}\nGid:\t{gid}\t{gid}\t{gid}\t{gid}\nGroups:\t{groups}\n{home}\n"
             );
-            let first = says(&host, &runtime, script, change).await;
-            let entered = says_later(&host, &runtime, script, false, change).await;
+            let first = run_script(&host, &runtime, script, change).await;
+            let entered = exec_script(&host, &runtime, script, false, change).await;
             for text in [first, entered] {
                 assert_eq!(text.replace(" \n", "\n"), expected, "{user:?} {engine:?}");
             }
@@ -174,8 +175,8 @@ async fn every_user_may_open_the_standard_streams_by_name() {
                 config.spec.user = user.into();
                 config.spec.tty = tty;
             };
-            let first = says(&host, &runtime, script, change).await;
-            let entered = says_later(&host, &runtime, script, tty, change).await;
+            let first = run_script(&host, &runtime, script, change).await;
+            let entered = exec_script(&host, &runtime, script, tty, change).await;
             for text in [first, entered] {
                 let mut lines: Vec<&str> = text.lines().collect();
                 lines.sort_unstable();
@@ -186,10 +187,10 @@ async fn every_user_may_open_the_standard_streams_by_name() {
                 );
             }
         }
-        // As many servers do: started by root, they open their logs when they are somebody else.
+        // Many servers start as root and open their logs after switching user.
         let script = "busybox chroot /host setpriv --reuid 65534 --regid 65534 --clear-groups \
             sh -c 'echo dropped > /proc/self/fd/1; echo too > /proc/self/fd/2'";
-        let text = says(&host, &runtime, script, |config| {
+        let text = run_script(&host, &runtime, script, |config| {
             config.spec.mounts.push(bind(Path::new("/"), "/host"));
         })
         .await;
@@ -217,9 +218,9 @@ async fn a_working_directory_is_made_below_a_mount_and_where_the_root_is_read_on
                 config.spec.read_only = read_only;
                 config.spec.mounts.push(tmpfs("/data"));
             };
-            let text = says(&host, &runtime, "pwd; stat -c '%u %g %a' .", change).await;
+            let text = run_script(&host, &runtime, "pwd; stat -c '%u %g %a' .", change).await;
             assert_eq!(text, format!("{dir}\n0 0 755\n"), "{read_only} {engine:?}");
-            let text = says_later(&host, &runtime, "pwd; touch /x", false, change).await;
+            let text = exec_script(&host, &runtime, "pwd; touch /x", false, change).await;
             let denied = if read_only { "Read-only" } else { "denied" };
             assert!(text.starts_with(dir) && text.contains(denied), "{text}");
         }
@@ -244,7 +245,7 @@ async fn a_read_only_bind_covers_what_is_mounted_below_it_and_follows_no_host() 
     let runtime = host.runtime();
     let script = "touch /data/x && echo wrote; touch /data/below/x && echo wrote below; \
         grep /data /proc/self/mountinfo | grep -E 'master|shared'; echo done";
-    let text = says(&host, &runtime, script, |config| {
+    let text = run_script(&host, &runtime, script, |config| {
         let mut mount = bind(&source, "/data");
         mount.read_only = true;
         config.spec.mounts.push(mount);
@@ -252,13 +253,13 @@ async fn a_read_only_bind_covers_what_is_mounted_below_it_and_follows_no_host() 
     .await;
     nix::mount::umount2(&below, nix::mount::MntFlags::MNT_DETACH).unwrap();
     assert_eq!(text.matches("Read-only file system").count(), 2, "{text}");
-    // Only that, in whatever order the two streams came.
+    // No other output, in whichever order the two streams arrived.
     assert_eq!(text.lines().count(), 3, "{text}");
 }
 
 #[tokio::test]
-async fn programs_find_what_they_look_for() {
-    // As a careful administrator may start swarmd; each test has a process of its own.
+async fn programs_get_dockers_default_environment() {
+    // A strict umask, as an administrator may set for swarmd. Each test runs in its own process.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o077));
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, 1000, hard).unwrap();
@@ -267,9 +268,9 @@ async fn programs_find_what_they_look_for() {
     let script = "stat -c '%n %s %a' /.dockerenv; busybox readlink /etc/mtab; ulimit -n; ulimit -Hn; umask; \
         cat /proc/self/oom_score_adj; echo x >&0 && echo both; grep SigIgn /proc/self/status; \
         grep ' /sys ' /proc/self/mountinfo | grep -c 'ro,.* - sysfs sysfs ro'";
-    // The second one finds the limit that the first has raised for itself.
+    // The second runtime starts after the first has raised the process's soft limit.
     let again = host.runtime();
-    let text = says(&host, &again, script, |_| {}).await;
+    let text = run_script(&host, &again, script, |_| {}).await;
     drop(runtime);
     let expected = format!(
         "/.dockerenv 0 755\n/proc/mounts\n1000\n{hard}\n0022\n0\nboth\nSigIgn:\t0000000000000000\n1\n"
@@ -280,7 +281,7 @@ async fn programs_find_what_they_look_for() {
 type Change<'a> = Box<dyn Fn(&mut ContainerConfig) + 'a>;
 
 #[tokio::test]
-async fn what_cannot_be_made_is_named_with_its_cause() {
+async fn creation_errors_name_the_path_and_cause() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
@@ -343,7 +344,7 @@ async fn no_working_directory_leads_out_of_the_container() {
     let config = host.container(&image, &["sleep", "1000"]);
     runtime.create(&config).await.unwrap();
     runtime.start(&config.owner).await.unwrap();
-    // Directories of the host that are open while a process is on its way in.
+    // These descriptors may be host directories that are open while a process enters the container.
     for number in 3..20 {
         let dir = format!("/proc/self/fd/{number}");
         let mut first = host.container(&image, &["true"]);
@@ -363,7 +364,7 @@ async fn no_working_directory_leads_out_of_the_container() {
 #[tokio::test]
 async fn other_users_of_the_host_find_nothing_of_a_container() {
     let host = Host::new();
-    // As /var/lib/swarm and /run/swarm of an earlier version: open to all.
+    // An earlier release left /var/lib/swarm and /run/swarm world-readable.
     for dir in [host.dir.path(), &host.config.root, &host.config.run] {
         fs::create_dir_all(dir).unwrap();
         fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
@@ -401,7 +402,7 @@ async fn other_users_of_the_host_find_nothing_of_a_container() {
 }
 
 #[tokio::test]
-async fn the_configuration_of_an_image_counts_where_flags_say_nothing() {
+async fn the_image_configuration_applies_unless_overridden() {
     let host = Host::new();
     let runtime = host.runtime();
     let config = json!({
@@ -437,7 +438,7 @@ async fn the_configuration_of_an_image_counts_where_flags_say_nothing() {
 }
 
 #[tokio::test]
-async fn a_process_leaves_nothing_behind_and_its_end_is_seen_whatever_ends_it() {
+async fn an_exec_leaves_no_files_and_reports_any_exit_code() {
     let host = Host::new();
     let runtime = host.runtime();
     let image = host.serve_busybox();
@@ -460,7 +461,7 @@ async fn a_process_leaves_nothing_behind_and_its_end_is_seen_whatever_ends_it() 
         found
     };
     let before = files();
-    // A real-time signal, which libraries know no name for.
+    // Signal 35 is a real-time signal, for which libraries have no name.
     for (script, code) in [("kill -35 $$", 163), ("kill -9 $$", 137), ("exit 3", 3)] {
         assert_eq!(exec(&runtime, &config, &["sh", "-c", script]).await.0, code);
     }
@@ -480,7 +481,7 @@ async fn a_program_that_the_kernel_cannot_run_is_named() {
     let layers = [Layer::gzip(&busybox()), Layer::gzip(&files.finish())];
     let (image, _) = host.registry.put_image("odd", json!({}), &layers);
     runtime.pull(&image, None).await.unwrap();
-    for (program, said) in [
+    for (program, expected) in [
         ("text", "exec text: exec format error\n"),
         (
             "/bin/script",
@@ -488,6 +489,6 @@ async fn a_program_that_the_kernel_cannot_run_is_named() {
         ),
     ] {
         let (exit, text) = run(&runtime, &host.container(&image, &[program])).await;
-        assert_eq!((exit.code, text.as_str()), (255, said));
+        assert_eq!((exit.code, text.as_str()), (255, expected));
     }
 }

@@ -1,4 +1,5 @@
-//! What a receiver is told of a container beside its lines. Pure.
+//! The container metadata that log drivers send with each line: IDs, tag, labels and environment
+//! variables.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,39 +12,39 @@ use swarm_proto::v1::LogDriver;
 
 use crate::runtime::{ContainerConfig, RuntimeError};
 
-/// Where systemd's journal listens.
+/// Path of journald's socket.
 pub(super) const JOURNAL: &str = "/run/systemd/journal/socket";
-/// Characters of an ID as people see it.
+/// Length of a short container or image ID.
 const SHORT: usize = 12;
-/// Bytes of an expanded tag, which is sent with every line.
+/// Maximum bytes of an expanded tag, which is sent with every line.
 const TAG_MAX: usize = 4096;
-/// The label that says whose task a container is.
+/// The label that holds the name of a task's service.
 const SERVICE: &str = "com.docker.swarm.service.name";
 
-/// Where a container's output goes, and what is said with it. Kept with the container.
+/// A container's log driver and the metadata sent with its lines. Stored in the container's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sent {
+pub(crate) struct LogMetadata {
     pub driver: String,
     pub options: BTreeMap<String, String>,
-    /// 64 digits.
+    /// The full container ID: 64 hex digits.
     pub id: String,
-    /// "web.1.<task id>"
+    /// The container name, such as `web.1.<task id>`.
     pub name: String,
-    /// As the service or the person has named it.
+    /// The image reference as the user wrote it.
     pub image: String,
-    /// None for a person's own container.
+    /// The service name; `None` for a standalone container.
     pub service: Option<String>,
-    /// By which people find its lines.
+    /// The expanded `tag` option, which identifies the container's lines.
     pub tag: String,
-    /// Labels and variables that the options ask for.
+    /// The labels and environment variables that the driver options select.
     pub fields: BTreeMap<String, String>,
 }
 
-impl Sent {
-    /// None if the output stays in its files.
+impl LogMetadata {
+    /// Builds the metadata. Returns `None` if the log driver only writes local files.
     ///
     /// # Errors
-    /// An option that nobody can do.
+    /// Fails if a driver option is invalid or the driver is unavailable on this node.
     pub fn new(
         config: &ContainerConfig,
         image_id: &str,
@@ -59,10 +60,10 @@ impl Sent {
             return Ok(None);
         }
         if to == Destination::Journald && !Path::new(JOURNAL).exists() {
-            let text = "log driver journald: there is no journal of systemd on this node";
+            let text = "log driver journald: systemd-journald is not running on this node";
             return Err(invalid(text.to_owned()));
         }
-        let mut sent = Self {
+        let mut metadata = Self {
             driver: driver.name.clone(),
             options: driver.options.clone(),
             id: docker_id(config.owner.as_str()),
@@ -72,15 +73,15 @@ impl Sent {
             ..Self::default()
         };
         let image_id = image_id.trim_start_matches("sha256:");
-        sent.tag = match driver.options.get("tag").map(String::as_str) {
-            None | Some("") => sent.short_id().to_owned(),
-            Some(tag) => sent.fill(tag, image_id).map_err(invalid)?,
+        metadata.tag = match driver.options.get("tag").map(String::as_str) {
+            None | Some("") => metadata.short_id().to_owned(),
+            Some(tag) => metadata.fill(tag, image_id).map_err(invalid)?,
         };
         let labels = config.spec.labels.iter();
         let env = env.iter().filter_map(|entry| entry.split_once('='));
-        sent.take("labels", labels.map(|(k, v)| (k.as_str(), v.as_str())))?;
-        sent.take("env", env)?;
-        Ok(Some(sent))
+        metadata.take("labels", labels.map(|(k, v)| (k.as_str(), v.as_str())))?;
+        metadata.take("env", env)?;
+        Ok(Some(metadata))
     }
 
     pub fn driver(&self) -> LogDriver {
@@ -94,7 +95,7 @@ impl Sent {
         self.id.get(..SHORT).unwrap_or(&self.id)
     }
 
-    /// Takes the entries that an option names, or the regular expression beside it.
+    /// Adds the entries that the option `option` lists or that `<option>-regex` matches.
     fn take<'a>(
         &mut self,
         option: &str,
@@ -118,13 +119,13 @@ impl Sent {
         Ok(())
     }
 
-    /// Docker's placeholders of tags: `{{.Name}}/{{.ID}}`.
+    /// Expands Docker's tag placeholders, as in `{{.Name}}/{{.ID}}`.
     fn fill(&self, tag: &str, image_id: &str) -> Result<String, String> {
         let (mut filled, mut rest) = (String::new(), tag);
         let mut push = |piece: &str| {
             if filled.len() + piece.len() > TAG_MAX {
                 return Err(format!(
-                    "tag: it expands to more than {TAG_MAX} bytes: use a shorter one"
+                    "log option tag expands to more than {TAG_MAX} bytes: use a shorter tag"
                 ));
             }
             filled.push_str(piece);
@@ -133,7 +134,7 @@ impl Sent {
         while let Some((before, action)) = rest.split_once("{{") {
             let (field, after) = action
                 .split_once("}}")
-                .ok_or("tag: a placeholder that begins with {{ has no }}")?;
+                .ok_or("log option tag: a placeholder is missing its closing }}")?;
             push(before)?;
             push(match field.trim() {
                 ".ID" => self.short_id(),
@@ -145,7 +146,7 @@ impl Sent {
                 ".DaemonName" => "docker",
                 other => {
                     return Err(format!(
-                        "tag: there is no {other}: there are .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName and .DaemonName"
+                        "log option tag: unknown placeholder {other}: valid ones are .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName and .DaemonName"
                     ));
                 }
             })?;

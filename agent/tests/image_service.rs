@@ -1,4 +1,4 @@
-//! Images as people use them, against a real registry's protocol and archives. Needs root.
+//! Tests of the image service: pull, tag, remove, prune, save and load. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -8,14 +8,14 @@ use futures::StreamExt;
 use serde_json::json;
 use support::{Host, run};
 use swarm_agent::owner::Owner;
-use swarm_agent::runtime::people::{
+use swarm_agent::runtime::image_service::{
     Image, Images, Progress, ProgressStream, PruneOptions, Removed,
 };
-use swarm_agent::runtime::personal::PersonalRuntime;
+use swarm_agent::runtime::standalone::StandaloneRuntime;
 use swarm_agent::runtime::{Runtime, RuntimeError};
 use swarm_proto::ContainerId;
 
-/// Lines as `docker` prints them, without the bytes.
+/// Collects the progress lines as `docker` prints them, without byte counts.
 async fn lines(mut stream: ProgressStream) -> Result<Vec<String>, RuntimeError> {
     let mut lines = Vec::new();
     while let Some(next) = stream.next().await {
@@ -34,13 +34,13 @@ async fn names(images: &dyn Images) -> Vec<Vec<String>> {
 }
 
 #[tokio::test]
-async fn an_image_that_a_person_has_pulled_stays_until_he_removes_it() {
+async fn an_image_pulled_by_a_user_stays_until_it_is_removed() {
     let mut host = Host::new();
     host.config.images.unused_for = std::time::Duration::ZERO;
     let runtime = host.runtime();
     let busybox = host.serve_busybox();
-    let said = lines(runtime.fetch(&busybox, "", None).await.unwrap());
-    let said = said.await.unwrap().join("\n");
+    let output = lines(runtime.fetch(&busybox, "", None).await.unwrap());
+    let output = output.await.unwrap().join("\n");
     for words in [
         "Pulling from busybox",
         "Pulling fs layer",
@@ -49,7 +49,7 @@ async fn an_image_that_a_person_has_pulled_stays_until_he_removes_it() {
         "Digest: sha256:",
         "Status: Downloaded newer image for ",
     ] {
-        assert!(said.contains(words), "{words}: {said}");
+        assert!(output.contains(words), "{words}: {output}");
     }
     let again = lines(runtime.fetch(&busybox, "", None).await.unwrap());
     assert!(again.await.unwrap().last().unwrap().contains("up to date"));
@@ -73,7 +73,7 @@ async fn an_image_that_a_person_has_pulled_stays_until_he_removes_it() {
 
     let mut config = host.container("mine", &["true"]);
     config.owner = Owner::Container(ContainerId::random());
-    runtime.lay_out(&config).await.unwrap();
+    runtime.create_rootfs(&config).await.unwrap();
     let refused = Images::remove(&runtime, "mine", false).await.unwrap_err();
     assert!(matches!(refused, RuntimeError::Conflict(_)), "{refused}");
     let all = PruneOptions {
@@ -81,10 +81,10 @@ async fn an_image_that_a_person_has_pulled_stays_until_he_removes_it() {
         ..PruneOptions::default()
     };
     assert_eq!(runtime.prune(&all).await.unwrap(), (Vec::new(), 0));
-    // By force: the container has it all the same.
+    // After a forced removal, the container still has its layers.
     Images::remove(&runtime, "mine", true).await.unwrap();
     assert!(runtime.inspect("mine").await.is_err());
-    runtime.renew(&config).await.unwrap();
+    runtime.prepare_start(&config).await.unwrap();
     runtime.start(&config.owner).await.unwrap();
     assert_eq!(runtime.wait(&config.owner).await.unwrap().code, 0);
 }
@@ -106,8 +106,8 @@ async fn saved_images_are_loaded_again_and_run() {
     let other = Host::new();
     let runtime = other.runtime();
     let archive = Box::pin(futures::stream::iter(pieces));
-    let said = lines(runtime.load(archive).await.unwrap()).await.unwrap();
-    assert_eq!(said.last().unwrap(), "Loaded image: mine:1\n");
+    let output = lines(runtime.load(archive).await.unwrap()).await.unwrap();
+    assert_eq!(output.last().unwrap(), "Loaded image: mine:1\n");
     let config = other.container("mine:1", &["echo", "loaded"]);
     let (exit, text) = run(&runtime, &config).await;
     assert_eq!((exit.code, text.as_str()), (0, "loaded\n"));

@@ -1,8 +1,9 @@
-//! Makes the targets of a container's mounts in its root file system.
+//! Creates the mount points in a container's root file system.
 //!
-//! Images have links where a runtime mounts: `/etc/resolv.conf` often leads to a file that is made at boot. Here
-//! every target is found as the container would find it, and made, so that whoever mounts (libcontainer, `crun`,
-//! `runc`) meets a plain file or directory. Touches only the container's own layer.
+//! Images have symlinks at mount targets: `/etc/resolv.conf` often points to a file that is created
+//! at boot. Each target is resolved as the container would resolve it and then created, so that the
+//! OCI runtime (libcontainer, `crun` or `runc`) finds a plain file or directory. Touches only the
+//! container's writable layer.
 
 use std::fs::File;
 use std::io;
@@ -17,8 +18,9 @@ use serde_json::Value;
 use super::record::names;
 use crate::runtime::tree;
 
-/// Makes the target of every mount in a runtime configuration, and writes there where it is. `own` is the
-/// directory whose files the runtime itself mounts: what an image has in their way makes room.
+/// Creates the target of every mount in an OCI spec, and rewrites each destination to its resolved
+/// path. `own` is the directory of the files that the runtime itself mounts; image entries that
+/// obstruct those are removed.
 pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), String> {
     let root = File::open(root).map_err(|err| format!("open {}: {err}", root.display()))?;
     let mut covered: Vec<PathBuf> = Vec::new();
@@ -35,18 +37,18 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
             Some("bind") if source.starts_with(own) && !source.starts_with(&parts) => Kind::OwnFile,
             Some("bind") if !source.is_dir() => Kind::File,
             Some("bind") => Kind::Directory,
-            // Of the kernel; the runtime makes more inside it by path.
+            // A kernel file system; the OCI runtime creates further mounts inside it by path.
             _ if target.parent() == Some(Path::new("/")) && mount["type"] != "tmpfs" => {
                 Kind::System
             }
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);
-        let place = place.map_err(|err| format!("make mount point {}: {err}", target.display()))?;
-        // The node would have it, too, and keep it.
+        let place = place.map_err(|err| format!("create mount point {}: {err}", target.display()))?;
+        // The mount would propagate to the host and stay there.
         if let Some(above) = shared.iter().find(|above| place.starts_with(above)) {
             return Err(format!(
-                "/{} would be mounted on the node, too: it is inside /{}, which is shared with it",
+                "a mount at /{} would propagate to the host, because it is inside the shared bind mount /{}",
                 place.display(),
                 above.display()
             ));
@@ -64,7 +66,7 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
     Ok(())
 }
 
-/// What is mounted.
+/// The kind of mount point to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Directory,
@@ -75,13 +77,13 @@ enum Kind {
     System,
 }
 
-/// Returns where the target is, relative to the root and without links. Nothing is made below `covered`, which are
-/// the targets of earlier mounts: what is there is for whoever mounts.
+/// Creates one mount point and returns its path, relative to the root and free of symlinks. Creates
+/// nothing below `covered`, the targets of earlier mounts; the OCI runtime handles those.
 fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Result<PathBuf> {
     let is_covered = |path: &Path| covered.iter().any(|mount| mount == path);
     let plain = target.strip_prefix("/").unwrap_or(target);
     if kind == Kind::System {
-        // Never elsewhere: programs, and the rules about what is hidden in there, go by these names.
+        // Never follow symlinks here: programs and the masked-path rules rely on these exact paths.
         make_room(root, plain, libc::S_IFDIR)?;
         tree::make_dirs(root, plain, |_| Ok(()))?;
         return Ok(plain.to_owned());
@@ -90,7 +92,8 @@ fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Resu
     let place = match tree::resolve(root, target, is_covered) {
         Ok(place) if kind != Kind::OwnFile || !kernels(&place) => place,
         Err(err) if kind != Kind::OwnFile => return Err(err),
-        // A loop, or a link to what the kernel shows: no file can be made there, so one replaces the link.
+        // A symlink loop, or a link into /proc or /sys: no file can be created there, so replace
+        // the link with a file.
         _ => {
             let (parent, name) = tree::split(plain);
             tree::resolve(root, parent, is_covered)?.join(name)
@@ -120,15 +123,15 @@ fn make(root: &File, target: &Path, kind: Kind, covered: &[PathBuf]) -> io::Resu
         }
         Ok(stat) if tree::kind(&stat) == libc::S_IFDIR => {
             let text = "is a directory in the image, and a file is to be mounted there";
-            Err(tree::named(&place, io::Error::other(text)))
+            Err(tree::with_path(&place, io::Error::other(text)))
         }
         other => Ok(other.map(|_| place)?),
     }
 }
 
-/// Removes what is at `path` if it is of another kind.
+/// Removes the entry at `path` if a mount point of type `kind` cannot use it.
 fn make_room(root: &File, path: &Path, kind: u32) -> io::Result<()> {
-    let Some(stat) = tree::look(root, path)? else {
+    let Some(stat) = tree::lstat(root, path)? else {
         return Ok(());
     };
     let (found, directory) = (tree::kind(&stat), libc::S_IFDIR);
@@ -145,7 +148,7 @@ fn make_room(root: &File, path: &Path, kind: u32) -> io::Result<()> {
         }
         false => unlinkat(&parent, name, UnlinkatFlags::NoRemoveDir).map_err(Into::into),
     };
-    removed.map_err(|err| tree::named(path, err))
+    removed.map_err(|err| tree::with_path(path, err))
 }
 
 #[cfg(test)]
@@ -165,7 +168,8 @@ mod tests {
         ] })
     }
 
-    /// The targets afterwards. Whatever the image has, nothing beside its root is touched.
+    /// Prepares the mount points and returns their resolved paths. Checks that nothing outside the
+    /// root is touched.
     fn prepared(make: impl FnOnce(&Path)) -> (tempfile::TempDir, Result<Vec<String>, String>) {
         let dir = tempfile::tempdir().unwrap();
         let (root, own) = (dir.path().join("root"), dir.path().join("own"));
@@ -209,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_runtimes_own_files_go_where_links_lead() {
+    fn mount_points_of_runtime_files_follow_symlinks() {
         let resolv = |to: &'static str| {
             target(
                 move |root| {
@@ -225,7 +229,7 @@ mod tests {
         );
         assert_eq!(resolv("/run/resolv"), "/run/resolv");
         assert_eq!(resolv("../../../../../outside/x"), "/outside/x");
-        // No file can be made there.
+        // No file can be created at these targets.
         assert_eq!(resolv("resolv.conf"), "/etc/resolv.conf");
         assert_eq!(resolv("/proc/net/pnp"), "/etc/resolv.conf");
         let through = |root: &Path| {
@@ -239,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_way_makes_room() {
+    fn obstructing_image_entries_are_replaced() {
         let directory = |root: &Path| fs::create_dir_all(root.join("etc/hosts/x")).unwrap();
         assert_eq!(target(directory, 4), "/etc/hosts");
         let file = |root: &Path| fs::write(root.join("etc"), "").unwrap();
@@ -262,7 +266,7 @@ mod tests {
         let err = refused.unwrap_err();
         assert_eq!(
             err,
-            "make mount point /data: /data: Not a directory (os error 20)"
+            "create mount point /data: /data: Not a directory (os error 20)"
         );
         let (_dir, refused) = prepared(|root| fs::create_dir_all(root.join("one/file")).unwrap());
         assert!(refused.unwrap_err().contains("/one/file: is a directory"));

@@ -1,4 +1,4 @@
-//! Images as the world's builders write them, run. Needs root.
+//! Tests that run images with the unusual layers that real-world builders produce. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -15,12 +15,12 @@ use support::{Host, Layer, Tar, busybox, digest};
 use swarm_agent::runtime::{LogOptions, OciRuntime, Runtime, RuntimeError};
 use tar::EntryType;
 
-/// What a script says in a container of busybox with these layers over it.
-async fn say(host: &Host, runtime: &OciRuntime, above: &[Vec<u8>], script: &str) -> String {
-    say_as(host, runtime, above, "", script).await.unwrap()
+/// Runs a script in a container of busybox plus the layers `above`, and returns its output.
+async fn run_script(host: &Host, runtime: &OciRuntime, above: &[Vec<u8>], script: &str) -> String {
+    run_script_as(host, runtime, above, "", script).await.unwrap()
 }
 
-async fn say_as(
+async fn run_script_as(
     host: &Host,
     runtime: &OciRuntime,
     above: &[Vec<u8>],
@@ -29,11 +29,11 @@ async fn say_as(
 ) -> Result<String, RuntimeError> {
     let mut layers = vec![Layer::gzip(&busybox())];
     layers.extend(above.iter().map(|archive| Layer::gzip(archive)));
-    say_in(host, runtime, &layers, user, script).await
+    run_script_in(host, runtime, &layers, user, script).await
 }
 
-/// What a script says in a container of these layers.
-async fn say_in(
+/// Runs a script in a container of exactly these layers, and returns its output.
+async fn run_script_in(
     host: &Host,
     runtime: &OciRuntime,
     layers: &[Layer],
@@ -57,7 +57,7 @@ async fn say_in(
 }
 
 #[tokio::test]
-async fn layers_come_again_and_in_hundreds() {
+async fn repeated_layers_and_hundreds_of_layers_work() {
     let host = Host::new();
     let runtime = host.runtime();
     let empty = Tar::new().finish();
@@ -73,32 +73,32 @@ async fn layers_come_again_and_in_hundreds() {
         empty,
     ];
     assert_eq!(
-        say(&host, &runtime, &again, "ls /note 2>&1").await,
+        run_script(&host, &runtime, &again, "ls /note 2>&1").await,
         "ls: /note: No such file or directory\n"
     );
     let back = [file(b"1"), file(b"2"), file(b"1")];
     assert_eq!(
-        say(&host, &runtime, &back, "echo $(cat /note)").await,
+        run_script(&host, &runtime, &back, "echo $(cat /note)").await,
         "1\n"
     );
 
-    // More than their names would have room in a page of mount options.
+    // Too many layers for their names to fit in one page of mount options.
     let many = |count: usize| -> Vec<Vec<u8>> {
         let layer = |n: usize| Tar::new().file(&format!("many{n}"), 0o644, b"x").finish();
         (0..count).map(layer).collect()
     };
     assert_eq!(
-        say(&host, &runtime, &many(160), "echo $(cat /many*)").await,
+        run_script(&host, &runtime, &many(160), "echo $(cat /many*)").await,
         "x".repeat(160) + "\n"
     );
-    let err = say_as(&host, &runtime, &many(500), "", "")
+    let err = run_script_as(&host, &runtime, &many(500), "", "")
         .await
         .unwrap_err();
     assert!(err.to_string().contains("501 different layers"), "{err}");
 }
 
 #[tokio::test]
-async fn what_a_layer_removes_and_makes_again_is_new_in_any_order() {
+async fn a_recreated_directory_is_opaque_in_any_entry_order() {
     let host = Host::new();
     let runtime = host.runtime();
     let names = ["a", "b", "c", "d", "e", "f", "g"];
@@ -123,13 +123,13 @@ async fn what_a_layer_removes_and_makes_again_is_new_in_any_order() {
         .file("e/.wh..wh..opq", 0, b"")
         .file("f/.wh..wh..opq", 0, b"")
         .file("f/new", 0o644, b"")
-        // As overlayfs marks it, which some builders copy.
+        // A native overlayfs whiteout, which some builders copy into layers.
         .device(EntryType::Char, "g", 0, 0)
         .file("g/new", 0o644, b"")
         .finish();
-    let said = say(&host, &runtime, &[below.finish(), above], "echo /[a-g]/*").await;
-    assert_eq!(said, "/a/new /b/new /c/new /d/new /e/new /f/new /g/new\n");
-    // Everything, which no engine does, and notes of a file system of the past.
+    let output = run_script(&host, &runtime, &[below.finish(), above], "echo /[a-g]/*").await;
+    assert_eq!(output, "/a/new /b/new /c/new /d/new /e/new /f/new /g/new\n");
+    // An opaque root directory, which every engine ignores, and aufs metadata.
     let root = Tar::new()
         .file("only", 0o644, b"")
         .file(".wh..wh..opq", 0, b"")
@@ -144,12 +144,12 @@ async fn what_a_layer_removes_and_makes_again_is_new_in_any_order() {
         Layer::gzip(&notes),
         Layer::gzip(&busybox()),
     ];
-    let said = say_in(&host, &runtime, &layers, "", "cd /; echo [.o]*").await;
-    assert_eq!(said.unwrap().replace(".dockerenv ", ""), "old only\n");
+    let output = run_script_in(&host, &runtime, &layers, "", "cd /; echo [.o]*").await;
+    assert_eq!(output.unwrap().replace(".dockerenv ", ""), "old only\n");
 }
 
 #[tokio::test]
-async fn what_a_layer_leaves_out_is_as_below() {
+async fn implicit_directories_and_hard_links_come_from_lower_layers() {
     let host = Host::new();
     let runtime = host.runtime();
     let below = Tar::new()
@@ -159,7 +159,7 @@ async fn what_a_layer_leaves_out_is_as_below() {
         .dir("gone", 0o700)
         .dir("open", 0o777)
         .finish();
-    // Neither directories nor the targets of hard links are in this layer.
+    // This layer has neither the parent directories nor the targets of the hard links.
     let above = Tar::new()
         .file("tmp/x", 0o644, b"")
         .file("home/web/sub/b", 0o644, b"")
@@ -172,12 +172,12 @@ async fn what_a_layer_leaves_out_is_as_below() {
     let last = Tar::new().dir("open", 0o711).finish();
     let script = "cd /; stat -c '%n %a %u' tmp home home/web home/web/sub gone open home/web/linked bin/again; echo $(cat bin/again)";
     assert_eq!(
-        say(&host, &runtime, &[below, above, last], script).await,
+        run_script(&host, &runtime, &[below, above, last], script).await,
         "tmp 1777 0\nhome 755 0\nhome/web 700 1234\nhome/web/sub 755 0\ngone 755 0\nopen 711 0\n\
          home/web/linked 4755 0\nbin/again 4755 0\ntext\n"
     );
     let as_user = [Tar::new().file("tmp/x", 0o644, b"").finish()];
-    let said = say_as(
+    let output = run_script_as(
         &host,
         &runtime,
         &as_user,
@@ -185,7 +185,7 @@ async fn what_a_layer_leaves_out_is_as_below() {
         "touch /tmp/y && echo made",
     )
     .await;
-    assert_eq!(said.unwrap(), "made\n");
+    assert_eq!(output.unwrap(), "made\n");
 }
 
 #[tokio::test]
@@ -200,8 +200,8 @@ async fn devices_and_pipes_are_there_and_give_no_access_to_the_host() {
         .finish();
     let script = "cd /; stat -c '%n %F %t:%T' zero disk pipe; dd if=zero bs=4 count=1 2>&1 | grep -c records; \
                   cat disk 2>&1; cat memory 2>&1";
-    let said = say(&host, &runtime, &[layer], script).await;
-    let lines: Vec<&str> = said.lines().collect();
+    let output = run_script(&host, &runtime, &[layer], script).await;
+    let lines: Vec<&str> = output.lines().collect();
     assert_eq!(
         lines[..3],
         [
@@ -254,9 +254,9 @@ async fn links_where_the_runtime_mounts_lead_inside_the_image() {
             .file("dev", 0o644, b""),
     ];
     for (number, layer) in layers.into_iter().enumerate() {
-        let said = say(&host, &runtime, &[layer.finish()], check).await;
+        let output = run_script(&host, &runtime, &[layer.finish()], check).await;
         assert_eq!(
-            said, "nameserver 127.0.0.11\n127.0.0.1 localhost\nall\n",
+            output, "nameserver 127.0.0.11\n127.0.0.1 localhost\nall\n",
             "{number}"
         );
     }
@@ -306,7 +306,7 @@ async fn archives_of_all_tars_are_unpacked_as_they_were_packed() {
         std::os::unix::fs::FileExt::write_all_at(&sparse, b"data", offset).unwrap();
     }
     sparse.set_len(4 << 20).unwrap();
-    // Capabilities of which some bytes are line breaks.
+    // A capability value that contains newline bytes.
     let capability = [1, 0, 0, 2, 10, 10, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     xattr::set(at("first"), "security.capability", &capability).unwrap();
     for form in [
@@ -364,10 +364,10 @@ async fn archives_of_all_tars_are_unpacked_as_they_were_packed() {
 }
 
 #[tokio::test]
-async fn nobody_but_root_reads_an_image_on_the_host_and_containers_users_do_inside() {
+async fn image_files_are_root_only_on_the_host_but_readable_in_containers() {
     let host = Host::new();
     let runtime = host.runtime();
-    let said = say_as(
+    let output = run_script_as(
         &host,
         &runtime,
         &[],
@@ -375,8 +375,8 @@ async fn nobody_but_root_reads_an_image_on_the_host_and_containers_users_do_insi
         "cat /etc/passwd | grep -c web; id -u",
     )
     .await;
-    assert_eq!(said.unwrap(), "1\n1234\n");
-    // Others may come as far as to the store.
+    assert_eq!(output.unwrap(), "1\n1234\n");
+    // Let other users traverse the path up to the store.
     let readable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(host.dir.path(), readable).unwrap();
     let root = host.config.root.to_str().unwrap();

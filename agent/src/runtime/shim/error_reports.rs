@@ -1,8 +1,8 @@
-//! Why libcontainer could not make a container.
+//! Builds readable error messages for libcontainer failures.
 //!
-//! Its errors lose their causes on the way between its processes; what it logs at the place of the failure has
-//! them. So its log is kept in a file in memory that all these processes share, and the sentence for the user
-//! is made from that.
+//! libcontainer's errors lose their causes as they pass between its processes, but its log events
+//! at the point of failure include them. Those events are collected in a memfd that all these
+//! processes share, and the user's message is built from them.
 
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use tracing::field::{Field, Visit};
 use tracing::span;
 
-/// Target of the events that are sentences for the user already.
-const OURS: &str = "sentence";
+/// The tracing target of events that are already user-facing messages.
+const OURS: &str = "user_message";
 
-/// One event of the log.
+/// One log event.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Report {
     ours: bool,
@@ -27,21 +27,21 @@ struct Report {
     fields: Vec<(String, String)>,
 }
 
-/// The errors that this process and those that come from it log from now on.
+/// The error events logged by this process and its descendants.
 pub(crate) struct Reports(Arc<File>);
 
 impl Reports {
-    /// Once in a process.
+    /// Starts collecting error events. Call at most once per process.
     pub fn collect() -> Result<Self, String> {
         let file = memfd_create("reports", MFdFlags::MFD_CLOEXEC);
-        let file = file.map_err(|err| format!("make a file in memory: {err}"))?;
+        let file = file.map_err(|err| format!("create memfd: {err}"))?;
         let file = Arc::new(File::from(file));
         let collector = Collector(file.clone());
         tracing::subscriber::set_global_default(collector).map_err(|err| err.to_string())?;
         Ok(Self(file))
     }
 
-    /// The sentence for an error, which may say little itself.
+    /// Returns a user-facing message for `error`, using the collected events.
     pub fn explain(&self, error: &str) -> String {
         let mut file = &*self.0;
         let mut text = String::new();
@@ -53,9 +53,9 @@ impl Reports {
     }
 }
 
-/// Hands a sentence for the user to whoever waits for this process.
-pub(crate) fn report(sentence: &str) {
-    tracing::error!(target: OURS, "{sentence}");
+/// Passes a user-facing error message to the parent process.
+pub(crate) fn report(summary: &str) {
+    tracing::error!(target: OURS, "{summary}");
 }
 
 struct Collector(Arc<File>);
@@ -77,11 +77,11 @@ impl tracing::Subscriber for Collector {
         event.record(&mut report);
         let mut line = serde_json::to_vec(&report).unwrap_or_default();
         line.push(b'\n');
-        // Without it the sentence is poorer.
+        // A failed write only makes the message less detailed.
         let _ = (&*self.0).write_all(&line);
     }
 
-    // Spans are of no interest.
+    // Spans are ignored.
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
         span::Id::from_u64(1)
     }
@@ -102,12 +102,13 @@ impl Visit for Report {
     }
 }
 
-/// The sentence for the user: ours if there is one, else what was tried first of all that failed, with its cause.
+/// Builds the user-facing message: the one passed to [`report`] if there is one, or else the first
+/// logged failure with its cause.
 fn explain(log: &str, error: &str) -> String {
     let reports = log.lines().map(serde_json::from_str::<Report>);
     let reports: Vec<Report> = reports.filter_map(Result::ok).collect();
-    if let Some(sentence) = reports.iter().find(|report| report.ours) {
-        return sentence.message.clone();
+    if let Some(summary) = reports.iter().find(|report| report.ours) {
+        return summary.message.clone();
     }
     let Some(first) = reports.first() else {
         return error.to_owned();
@@ -121,40 +122,41 @@ fn explain(log: &str, error: &str) -> String {
         Some((what, rest)) => (what, rest),
         None => (first.message.clone(), ""),
     };
-    let mut sentence = what;
+    let mut summary = what;
     for (name, text) in &first.fields {
-        // The error itself is in the words of the program, not of people.
+        // Skip the error field, which is `Debug` output and not meant for users.
         if !matches!(name.as_str(), "err" | "error" | "e" | "ret") {
-            let _ = write!(sentence, ", {name} {text}");
+            let _ = write!(summary, ", {name} {text}");
         }
     }
     match cause {
-        Some(cause) if !sentence.contains(cause.desc()) => {
-            let _ = write!(sentence, ": {}", cause.desc());
+        Some(cause) if !summary.contains(cause.desc()) => {
+            let _ = write!(summary, ": {}", cause.desc());
         }
         Some(_) => {}
         None if !rest.is_empty() => {
-            let _ = write!(sentence, ": {rest}");
+            let _ = write!(summary, ": {rest}");
         }
         None => {
-            let _ = write!(sentence, ": {error}");
+            let _ = write!(summary, ": {error}");
         }
     }
     let bind = first.message.contains(r#"typ: Some("bind")"#);
     if bind && matches!(cause, Some(Errno::ENOTDIR | Errno::EINVAL)) {
-        sentence
+        summary
             .push_str(" (only a file can be mounted on a file, and a directory on a directory)");
     }
-    sentence
+    summary
 }
 
-/// What "failed to mount Mount { destination: "/data", …, source: Some("/srv"), … }: reason" means, and the reason.
+/// Rewrites libcontainer's `failed to mount Mount { … }: reason` as "cannot mount SOURCE at
+/// TARGET". Also returns the reason.
 fn mounted(message: &str) -> Option<(String, &str)> {
     let text = message.strip_prefix("failed to mount Mount {")?;
     let (text, reason) = text.rsplit_once("}: ").unwrap_or((text, ""));
     let value = |name: &str| {
         let (_, after) = text.split_once(name)?;
-        // As Rust quotes it, which is as JSON does but for rare characters.
+        // Rust's `Debug` quoting matches JSON's, except for rare characters.
         let mut values = serde_json::Deserializer::from_str(after).into_iter::<String>();
         values.next()?.ok()
     };
@@ -162,7 +164,7 @@ fn mounted(message: &str) -> Option<(String, &str)> {
     Some((format!("cannot mount {source} at {target}"), reason))
 }
 
-/// The first error number in the text: "EACCES", or "(os error 13)" and "code: 13" of Rust's own errors.
+/// Finds the first errno in `text`, written as "EACCES", "(os error 13)" or "Os { code: 13".
 fn errno(text: &str) -> Option<Errno> {
     let number = ["os error ", "Os { code: "].iter().find_map(|before| {
         let (_, after) = text.split_once(before)?;
@@ -199,10 +201,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_told_with_path_and_cause() {
+    fn a_failure_is_reported_with_path_and_cause() {
         let mount = r#"failed to mount Mount { destination: "/data \"x\"", typ: Some("bind"), source: Some("/srv"), options: Some(["rbind"]), uid_mappings: None }: syscall"#;
         let rootfs = "failed to prepare rootfs";
-        for (reports, sentence) in [
+        for (reports, summary) in [
             (
                 &[
                     (mount, &[][..]),
@@ -230,12 +232,12 @@ mod tests {
             ),
             (&[], "outer"),
         ] {
-            assert_eq!(explain(&log(reports), "outer"), sentence);
+            assert_eq!(explain(&log(reports), "outer"), summary);
         }
     }
 
     #[test]
-    fn our_own_sentence_is_the_whole_answer() {
+    fn a_user_facing_message_replaces_all_other_reports() {
         let ours = Report {
             ours: true,
             message: "working directory /x: Not a directory".into(),

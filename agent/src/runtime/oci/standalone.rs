@@ -1,28 +1,28 @@
-//! A person's own containers: started again and again, joined, paused, looked into.
+//! The operations of [`OciRuntime`] on standalone containers: restart, attach, pause, stats and
+//! file access.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use futures::StreamExt;
 use swarm_proto::id::docker_id;
 use swarm_proto::v1::{CpuMemoryOptions, ResourceRequirements};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 
+use super::byte_stream::{QUEUE, Source, feed, write_pieces};
 use super::in_use::InUse;
 use super::{OciRuntime, etc};
 use crate::owner::Owner;
-use crate::runtime::attach::Joining;
+use crate::runtime::attach::Attachment;
 use crate::runtime::files::changes;
-use crate::runtime::files::pack::{self, Packer};
+use crate::runtime::files::pack;
 use crate::runtime::files::view::{self, View};
-use crate::runtime::images::layer::{self, LayerError, Rules};
+use crate::runtime::images::layer::{self, LayerError, LiveTreeOptions};
 use crate::runtime::images::store::sync_dir;
-use crate::runtime::personal::{
-    ByteStream, Change, ContainerStats, PathStat, PersonalRuntime, ProcessTable, UnpackOptions,
+use crate::runtime::standalone::{
+    ByteStream, Change, ContainerStats, PathStat, StandaloneRuntime, ProcessTable, UnpackOptions,
 };
 use crate::runtime::shim::record::{self, names};
 use crate::runtime::shim::rootfs;
@@ -31,11 +31,6 @@ use crate::runtime::tree::remove_tree;
 use crate::runtime::{
     ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats, tree,
 };
-
-/// Pieces of an archive on their way.
-const QUEUE: usize = 4;
-/// Bytes of one piece.
-const PIECE: usize = 64 << 10;
 
 fn failed(step: &'static str) -> impl Fn(io::Error) -> RuntimeError {
     move |err| RuntimeError::Failed {
@@ -51,7 +46,7 @@ fn not_running(owner: &Owner) -> RuntimeError {
     ))
 }
 
-/// Runs work that blocks, on the pool for that.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     step: &'static str,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -62,7 +57,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl OciRuntime {
-    /// The first process of a container that runs.
+    /// Returns the init PID of a running container.
     fn running(&self, owner: &Owner) -> Result<i32, RuntimeError> {
         let dir = self.existing(owner)?;
         match self.state(owner, &dir) {
@@ -71,7 +66,7 @@ impl OciRuntime {
         }
     }
 
-    /// Lets a paused container go on: only then it hears what it was told.
+    /// Unfreezes the container if it is paused, so that it can handle pending signals.
     pub(super) async fn thaw(&self, owner: &Owner) -> Result<(), RuntimeError> {
         let group = self.cgroup(owner);
         blocking("signal container", move || {
@@ -83,29 +78,30 @@ impl OciRuntime {
         .await
     }
 
-    /// Lets those who wait for the container join it, if it is there to be joined.
-    async fn let_join(&self, owner: &Owner) {
-        let waiting = self.joining.lock().remove(owner.as_str());
+    /// Connects the pending attach sessions to the container's shim, if the shim is running.
+    async fn connect_attachments(&self, owner: &Owner) {
+        let waiting = self.attachments.lock().remove(owner.as_str());
         let mut left = Vec::new();
         for one in waiting.into_iter().flatten() {
             match self.connect(owner).await {
-                _ if one.is_over() => {}
+                _ if one.is_closed() => {}
                 Err(_) => left.push(one),
                 Ok(stream) => {
                     let scratch = self.config.root.join("tmp");
                     if let Err(err) = one.join(stream, scratch).await {
-                        tracing::warn!(%owner, %err, "a client cannot join its container");
+                        tracing::warn!(%owner, %err, "cannot attach a client to the container");
                     }
                 }
             }
         }
         if !left.is_empty() {
-            let mut joining = self.joining.lock();
-            joining.entry(owner.to_string()).or_default().extend(left);
+            let mut attachments = self.attachments.lock();
+            attachments.entry(owner.to_string()).or_default().extend(left);
         }
     }
 
-    /// Where its files are to be looked at. One that does not run is not started before the guard is dropped.
+    /// Returns a view of the container's files. A stopped container cannot start until the returned
+    /// guard is dropped.
     async fn view(
         &self,
         owner: &Owner,
@@ -115,125 +111,49 @@ impl OciRuntime {
         }
         let guard = self.step_lock(owner).lock_owned().await;
         let dir = self.existing(owner)?;
-        // Made ready meanwhile, or started.
+        // The container was prepared or started while this call waited for the lock.
         if let Some(init) = self.init(owner) {
             return Ok((View::Running(init.pid), None));
         }
         let config = record::load(&dir)
-            .map_err(|reason| failed("look into container")(io::Error::other(reason)))?;
-        Ok((View::Ended(Box::new(config), dir), Some(guard)))
+            .map_err(|reason| failed("access container files")(io::Error::other(reason)))?;
+        Ok((View::Stopped(Box::new(config), dir), Some(guard)))
     }
 }
 
-/// What is said of a path that leads nowhere.
-fn nothing_at(path: &str, owner: &Owner) -> RuntimeError {
+/// Returns Docker's error for a path that does not exist in the container.
+fn no_such_path(path: &str, owner: &Owner) -> RuntimeError {
     let id = docker_id(owner.as_str());
     RuntimeError::NoSuchPath(format!("Could not find the file {path} in container {id}"))
 }
 
-/// The writing end of a [`ByteStream`].
-pub(super) struct Sink(mpsc::Sender<io::Result<Bytes>>);
-
-/// Writes an archive into a [`ByteStream`].
-pub(super) type StreamPacker = Packer<io::BufWriter<Sink>>;
-
-impl Write for Sink {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// A [`ByteStream`] as a file is read.
-pub(super) struct Source {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
-}
-
-impl Source {
-    /// Something has to send the stream's pieces meanwhile: see [`feed`].
-    pub fn new() -> (mpsc::Sender<io::Result<Bytes>>, Self) {
-        let (sender, pieces) = mpsc::channel(QUEUE);
-        let piece = Bytes::new();
-        (sender, Self { pieces, piece })
-    }
-}
-
-impl Read for Source {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                None => return Ok(0),
-                Some(piece) => self.piece = piece?,
-            }
-        }
-        let length = into.len().min(self.piece.len());
-        into[..length].copy_from_slice(&self.piece.split_to(length));
-        Ok(length)
-    }
-}
-
-/// Sends a stream's pieces until it ends, or nobody wants more.
-pub(super) async fn feed(mut stream: ByteStream, to: mpsc::Sender<io::Result<Bytes>>) {
-    while let Some(piece) = stream.next().await {
-        if to.send(piece).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// An archive that `pack` writes on a thread of its own. Its error is the stream's last item.
-pub(super) fn packed(
-    pack: impl FnOnce(StreamPacker) -> io::Result<()> + Send + 'static,
-) -> ByteStream {
-    let (sender, receiver) = mpsc::channel(QUEUE);
-    tokio::task::spawn_blocking(move || write_pieces(sender, pack));
-    Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver))
-}
-
-fn write_pieces(
-    sender: mpsc::Sender<io::Result<Bytes>>,
-    pack: impl FnOnce(StreamPacker) -> io::Result<()>,
-) {
-    let sink = Sink(sender.clone());
-    let packer = Packer::new(io::BufWriter::with_capacity(PIECE, sink));
-    if let Err(err) = pack(packer) {
-        // The client has gone, if this fails.
-        let _ = sender.blocking_send(Err(err));
-    }
-}
-
 #[async_trait::async_trait]
-impl PersonalRuntime for OciRuntime {
-    async fn lay_out(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+impl StandaloneRuntime for OciRuntime {
+    async fn create_rootfs(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         if !matches!(owner, Owner::Container(id) if swarm_proto::id::is_id(id)) {
-            return Err(RuntimeError::InvalidConfig(format!("bad ID: {owner}")));
+            return Err(RuntimeError::InvalidConfig(format!("invalid container ID: {owner}")));
         }
         let _step = self.step_lock(owner).lock_owned().await;
         if self.existing(owner).is_ok() {
             return Ok(());
         }
-        // What an interrupted attempt left behind.
+        // Clean up after an interrupted attempt.
         self.erase(owner).await?;
         let mut config = config.clone();
         if config.netns.as_os_str().is_empty() {
-            // Whose network it will have is not known yet.
+            // The network namespace is not known yet, so use a placeholder.
             config.netns = "/proc/self/ns/net".into();
         }
         let made = match self.prepare(&config, None).await {
             Ok((dir, run_dir)) => {
-                blocking("lay out container", move || {
+                blocking("create container root file system", move || {
                     remove_tree(&run_dir)?;
-                    // After a power cut it is there completely or not at all.
+                    // Sync before writing the marker, so that after a power failure the container
+                    // is either complete or absent.
                     let handle = File::open(&dir)?;
                     nix::unistd::syncfs(&handle)?;
-                    File::create(dir.join(names::LAID_OUT))?.sync_all()?;
+                    File::create(dir.join(names::ROOTFS_CREATED))?.sync_all()?;
                     sync_dir(&dir)
                 })
                 .await
@@ -243,12 +163,12 @@ impl PersonalRuntime for OciRuntime {
         if made.is_err()
             && let Err(err) = self.erase(owner).await
         {
-            tracing::warn!(%owner, %err, "remains of a container that could not be made");
+            tracing::warn!(%owner, %err, "cannot clean up after failing to create a container");
         }
         made
     }
 
-    async fn renew(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
+    async fn prepare_start(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         let _step = self.step_lock(owner).lock_owned().await;
         let dir = self.existing(owner)?;
@@ -257,37 +177,37 @@ impl PersonalRuntime for OciRuntime {
             return Err(RuntimeError::Conflict(format!("container {id} is running")));
         }
         let known = record::load(&dir);
-        let known = known.map_err(|reason| failed("renew container")(io::Error::other(reason)))?;
-        // First its shim, which would write down another end of the container.
+        let known = known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
+        // Kill the shim first, or it would overwrite the container's last exit status.
         if let Some(shim) = self.process(owner, names::SHIM) {
-            shim.kill().map_err(failed("renew container"))?;
+            shim.kill().map_err(failed("prepare container start"))?;
         }
-        remove_tree(&dir.join(names::READY)).map_err(failed("renew container"))?;
+        remove_tree(&dir.join(names::READY)).map_err(failed("prepare container start"))?;
         self.end(owner).await?;
         let (dir, run_dir) = self.prepare(config, Some(known)).await?;
         if let Err(err) = self.spawn_shim(config, &dir, &run_dir).await {
             if let Err(err) = self.end(owner).await {
-                tracing::warn!(%owner, %err, "remains of a container that could not be made ready");
+                tracing::warn!(%owner, %err, "cannot clean up after failing to prepare a container");
             }
             return Err(err);
         }
-        self.let_join(owner).await;
+        self.connect_attachments(owner).await;
         Ok(())
     }
 
     async fn attach(&self, owner: &Owner, stdin: bool) -> Result<ExecSession, RuntimeError> {
         self.existing(owner)?;
-        let (mut session, joining) = Joining::new(stdin);
+        let (mut session, attachment) = Attachment::new(stdin);
         session.pid = self.running(owner).unwrap_or(0);
         {
-            let mut all = self.joining.lock();
+            let mut all = self.attachments.lock();
             all.retain(|_, waiting| {
-                waiting.retain(|one| !one.is_over());
+                waiting.retain(|one| !one.is_closed());
                 !waiting.is_empty()
             });
-            all.entry(owner.to_string()).or_default().push(joining);
+            all.entry(owner.to_string()).or_default().push(attachment);
         }
-        self.let_join(owner).await;
+        self.connect_attachments(owner).await;
         Ok(session)
     }
 
@@ -325,7 +245,7 @@ impl PersonalRuntime for OciRuntime {
     async fn is_paused(&self, owner: &Owner) -> Result<bool, RuntimeError> {
         self.existing(owner)?;
         let group = self.cgroup(owner);
-        blocking("look at container", move || Ok(cgroup::is_frozen(&group))).await
+        blocking("read container state", move || Ok(cgroup::is_frozen(&group))).await
     }
 
     async fn update(
@@ -356,7 +276,7 @@ impl PersonalRuntime for OciRuntime {
 
     async fn stats(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError> {
         let (pid, group) = (self.running(owner)?, self.cgroup(owner));
-        blocking("read what a container uses", move || {
+        blocking("read container stats", move || {
             stats::read(&group, pid)
         })
         .await
@@ -382,16 +302,16 @@ impl PersonalRuntime for OciRuntime {
         .await
     }
 
-    async fn renew_names(
+    async fn update_dns_files(
         &self,
         owner: &Owner,
         hosts: String,
         resolv_conf: String,
     ) -> Result<(), RuntimeError> {
         let dir = self.existing(owner)?;
-        blocking("tell a container names", move || {
-            etc::renew(&dir, etc::HOSTS, &hosts)?;
-            etc::renew(&dir, etc::RESOLV_CONF, &resolv_conf)
+        blocking("update hosts and resolv.conf", move || {
+            etc::update(&dir, etc::HOSTS, &hosts)?;
+            etc::update(&dir, etc::RESOLV_CONF, &resolv_conf)
         })
         .await
     }
@@ -399,10 +319,10 @@ impl PersonalRuntime for OciRuntime {
     async fn sizes(&self, owner: &Owner) -> Result<(u64, u64), RuntimeError> {
         let dir = self.existing(owner)?;
         let store = self.store.clone();
-        blocking("measure container", move || {
+        blocking("compute container size", move || {
             let config = record::load(&dir).map_err(io::Error::other)?;
             let own = tree::size(&dir.join("upper"))?;
-            // The link that every container is given.
+            // Exclude the `/etc/mtab` symlink that the runtime adds to every container.
             let given = fs::symlink_metadata(dir.join("upper/etc/mtab"));
             let own = own.saturating_sub(given.map_or(0, |link| link.len()));
             let mut whole = own;
@@ -423,12 +343,12 @@ impl PersonalRuntime for OciRuntime {
     async fn stat(&self, owner: &Owner, path: &str) -> Result<PathStat, RuntimeError> {
         let (view, _guard) = self.view(owner).await?;
         let wanted = path.to_owned();
-        let found = view.look(move |root| {
+        let found = view.with_root(move |root| {
             let found = view::find(root, &wanted)?;
             found.map(|found| view::describe(root, &found)).transpose()
         });
-        let found = found.await.map_err(failed("look into container"))?;
-        found.ok_or_else(|| nothing_at(path, owner))
+        let found = found.await.map_err(failed("access container files"))?;
+        found.ok_or_else(|| no_such_path(path, owner))
     }
 
     async fn read_archive(
@@ -438,30 +358,30 @@ impl PersonalRuntime for OciRuntime {
     ) -> Result<(PathStat, ByteStream), RuntimeError> {
         let (view, guard) = self.view(owner).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
-        let (tell, told) = oneshot::channel();
+        let (stat_sender, stat_receiver) = oneshot::channel();
         let wanted = path.to_owned();
-        // Goes on while the client reads.
-        let read = tokio::spawn(view.look(move |root| {
+        // Keeps running while the client reads the archive.
+        let read = tokio::spawn(view.with_root(move |root| {
             let _guard = guard;
             let Some(found) = view::find(root, &wanted)? else {
                 return Ok(());
             };
-            let _ = tell.send(view::describe(root, &found)?);
+            let _ = stat_sender.send(view::describe(root, &found)?);
             write_pieces(sender, |mut packer| {
                 packer.add(root, &found.place, &found.name)?;
                 packer.finish().map(drop)
             });
             Ok(())
         }));
-        match told.await {
+        match stat_receiver.await {
             Ok(stat) => {
                 let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
                 Ok((stat, Box::pin(stream)))
             }
             Err(_) => {
-                let done = read.await.expect("looking does not panic");
-                done.map_err(failed("look into container"))?;
-                Err(nothing_at(path, owner))
+                let done = read.await.expect("reading container files does not panic");
+                done.map_err(failed("access container files"))?;
+                Err(no_such_path(path, owner))
             }
         }
     }
@@ -487,20 +407,20 @@ impl PersonalRuntime for OciRuntime {
         let (view, guard) = self.view(owner).await?;
         let max_bytes = self.config.images.unpacked_bytes;
         let (sender, source) = Source::new();
-        // Also links at its end are followed.
+        // The trailing slash follows a symlink in the last component too.
         let wanted = format!("{}/", path.trim_end_matches('/'));
-        let (asked, id) = (path.to_owned(), owner.clone());
-        let unpack = view.look(move |root| {
+        let (requested, id) = (path.to_owned(), owner.clone());
+        let unpack = view.with_root(move |root| {
             let _guard = guard;
             let Some(found) = view::find(root, &wanted)? else {
-                return Ok(Err(match view::find(root, &asked)? {
+                return Ok(Err(match view::find(root, &requested)? {
                     Some(_) => {
                         RuntimeError::InvalidConfig("extraction point is not a directory".into())
                     }
-                    None => nothing_at(&asked, &id),
+                    None => no_such_path(&requested, &id),
                 }));
             };
-            let mut rules = Rules {
+            let mut rules = LiveTreeOptions {
                 prefix: found.place,
                 keep_kinds: options.keep_kinds,
                 owner: None,
@@ -533,7 +453,7 @@ impl PersonalRuntime for OciRuntime {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let end = sender.clone();
         tokio::spawn(async move {
-            let looked = view.look(move |root| {
+            let outcome = view.with_root(move |root| {
                 let _guard = guard;
                 write_pieces(sender, |mut packer| {
                     packer.add_contents(root)?;
@@ -541,7 +461,7 @@ impl PersonalRuntime for OciRuntime {
                 });
                 Ok(())
             });
-            if let Err(err) = looked.await {
+            if let Err(err) = outcome.await {
                 let _ = end.send(Err(err)).await;
             }
         });
@@ -563,7 +483,7 @@ impl PersonalRuntime for OciRuntime {
 }
 
 impl OciRuntime {
-    /// Fills directories with what the container's image has at these paths.
+    /// Populates each empty volume with the image's contents at the paired path.
     pub(super) async fn fill_all(
         &self,
         dir: &Path,
@@ -577,19 +497,19 @@ impl OciRuntime {
 
     async fn fill(&self, dir: PathBuf, path: &str, volume: &Path) -> Result<(), RuntimeError> {
         let config = record::load(&dir);
-        let config = config.map_err(|err| failed("fill volume")(io::Error::other(err)))?;
-        // Without its volumes: what they hide is wanted.
+        let config = config.map_err(|err| failed("populate volume")(io::Error::other(err)))?;
+        // Mount without volumes, to read the files that they would hide.
         let view = View::Bare(Box::new(config), dir);
         let (wanted, volume): (String, PathBuf) = (format!("{path}/"), volume.to_owned());
-        let copied = view.look(move |root| match view::find(root, &wanted)? {
+        let copied = view.with_root(move |root| match view::find(root, &wanted)? {
             Some(found) if pack::is_empty(&volume)? => pack::copy(root, &found.place, &volume),
             _ => Ok(()),
         });
-        copied.await.map_err(failed("fill volume"))
+        copied.await.map_err(failed("populate volume"))
     }
 }
 
-/// Whether a person has laid this container out.
-pub(super) fn is_laid_out(dir: &Path) -> bool {
-    fs::exists(dir.join(names::LAID_OUT)).unwrap_or(false)
+/// Returns whether `dir` holds a completely created standalone container.
+pub(super) fn has_rootfs(dir: &Path) -> bool {
+    fs::exists(dir.join(names::ROOTFS_CREATED)).unwrap_or(false)
 }

@@ -1,8 +1,9 @@
-//! Logs of tasks whose containers are gone.
+//! Retained logs of tasks whose containers have been removed.
 //!
-//! What a crashed task said matters most when the next one runs already. Each log is a directory
-//! `logs/NUMBER-TASK`, numbered in the order in which they came, with the log's files and the task that it is of.
-//! As many are kept for a slot of a service as people see of its tasks, and all of them have a bound together.
+//! The log of a crashed task is most useful after its replacement has started. Each log is a
+//! directory `logs/NUMBER-TASK`, numbered in order of arrival, that holds the log files and the
+//! task. Each service slot retains as many logs as the task history shows, and the total size is
+//! limited.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,46 +19,47 @@ use swarm_proto::v1::Task;
 use crate::runtime::shim::record::names;
 use crate::runtime::tree::remove_tree;
 
-/// Bytes of all kept logs together. The newest one is kept whatever its size.
+/// Maximum total size of all retained logs, in bytes. The newest log is retained regardless of its
+/// size.
 const TOTAL: u64 = 1 << 30;
-/// The task, in the directory of its log.
+/// Name of the file in each log directory that holds the encoded task.
 const TASK: &str = "task";
 
 #[derive(Debug)]
-struct Kept {
+struct RetainedLog {
     number: u64,
     task: Task,
     bytes: u64,
 }
 
-/// The kept logs of one node.
+/// The retained logs of one node.
 #[derive(Debug)]
-pub(crate) struct KeptLogs {
+pub(crate) struct RetainedLogs {
     root: PathBuf,
     /// Oldest first.
-    kept: Mutex<Vec<Kept>>,
+    retained: Mutex<Vec<RetainedLog>>,
 }
 
-impl KeptLogs {
-    /// Finds those of an earlier life of the agent. Blocking, like all that follows.
+impl RetainedLogs {
+    /// Loads the logs retained before the agent restarted. Blocking, like the other methods.
     pub fn open(root: &Path) -> io::Result<Self> {
         use std::os::unix::fs::PermissionsExt;
         let root = root.join("logs");
         fs::create_dir_all(&root)?;
         fs::set_permissions(&root, fs::Permissions::from_mode(0o700))?;
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         for entry in fs::read_dir(&root)? {
             let path = entry?.path();
             match read(&path) {
-                Some(found) => kept.push(found),
-                // Half-made, or half-removed.
+                Some(found) => retained.push(found),
+                // Partly created or partly deleted.
                 None => remove_tree(&path)?,
             }
         }
-        kept.sort_by_key(|kept| kept.number);
+        retained.sort_by_key(|retained| retained.number);
         Ok(Self {
             root,
-            kept: Mutex::new(kept),
+            retained: Mutex::new(retained),
         })
     }
 
@@ -65,14 +67,14 @@ impl KeptLogs {
         self.root.join(format!("{number}-{task}"))
     }
 
-    /// Takes the log out of the directory of a container that has ended. Does nothing if that was done before.
-    pub fn keep(&self, container: &Path, task: &Task) -> io::Result<()> {
+    /// Moves the log out of an exited container's directory. Idempotent.
+    pub fn retain(&self, container: &Path, task: &Task) -> io::Result<()> {
         let log = container.join(names::LOG);
-        let mut kept = self.kept.lock();
-        if kept.iter().any(|kept| kept.task.id == task.id) || !log.exists() {
+        let mut retained = self.retained.lock();
+        if retained.iter().any(|retained| retained.task.id == task.id) || !log.exists() {
             return Ok(());
         }
-        let number = kept.last().map_or(1, |last| last.number + 1);
+        let number = retained.last().map_or(1, |last| last.number + 1);
         let path = self.path(number, &task.id);
         remove_tree(&path)?;
         fs::create_dir(&path)?;
@@ -80,46 +82,46 @@ impl KeptLogs {
         fs::rename(log, path.join(names::LOG))?;
         let bytes = size(&path.join(names::LOG))?;
         let task = task.clone();
-        kept.push(Kept {
+        retained.push(RetainedLog {
             number,
             task,
             bytes,
         });
-        let surplus = surplus(&kept, TOTAL);
-        self.remove(&mut kept, |kept| surplus.contains(&kept.number))
+        let surplus = surplus(&retained, TOTAL);
+        self.remove(&mut retained, |retained| surplus.contains(&retained.number))
     }
 
-    /// Drops those that `doomed` says.
-    fn remove(&self, kept: &mut Vec<Kept>, doomed: impl Fn(&Kept) -> bool) -> io::Result<()> {
-        let gone: Vec<Kept> = kept.extract_if(.., |kept| doomed(kept)).collect();
-        for kept in gone {
-            remove_tree(&self.path(kept.number, &kept.task.id))?;
+    /// Deletes the logs for which `doomed` returns true.
+    fn remove(&self, retained: &mut Vec<RetainedLog>, doomed: impl Fn(&RetainedLog) -> bool) -> io::Result<()> {
+        let gone: Vec<RetainedLog> = retained.extract_if(.., |retained| doomed(retained)).collect();
+        for retained in gone {
+            remove_tree(&self.path(retained.number, &retained.task.id))?;
         }
         Ok(())
     }
 
-    /// Drops the logs of these tasks.
-    pub fn drop_of(&self, tasks: &[String]) -> io::Result<()> {
-        self.remove(&mut self.kept.lock(), |kept| tasks.contains(&kept.task.id))
+    /// Deletes the logs of these tasks.
+    pub fn remove_tasks(&self, tasks: &[String]) -> io::Result<()> {
+        self.remove(&mut self.retained.lock(), |retained| tasks.contains(&retained.task.id))
     }
 
-    /// The directory that holds a task's log.
+    /// Returns the directory that holds a task's log.
     pub fn find(&self, task: &TaskId) -> Option<PathBuf> {
-        let kept = self.kept.lock();
-        let found = kept.iter().find(|kept| kept.task.id == **task)?;
+        let retained = self.retained.lock();
+        let found = retained.iter().find(|retained| retained.task.id == **task)?;
         Some(self.path(found.number, &found.task.id))
     }
 
-    /// The tasks that there are logs of, the oldest first.
+    /// Returns the tasks that have a retained log, oldest first.
     pub fn tasks(&self) -> Vec<Task> {
-        let kept = self.kept.lock();
-        kept.iter().map(|kept| kept.task.clone()).collect()
+        let retained = self.retained.lock();
+        retained.iter().map(|retained| retained.task.clone()).collect()
     }
 }
 
-fn read(path: &Path) -> Option<Kept> {
+fn read(path: &Path) -> Option<RetainedLog> {
     let (number, _) = path.file_name()?.to_str()?.split_once('-')?;
-    Some(Kept {
+    Some(RetainedLog {
         number: number.parse().ok()?,
         task: Task::decode(fs::read(path.join(TASK)).ok()?.as_slice()).ok()?,
         bytes: size(&path.join(names::LOG)).ok()?,
@@ -134,16 +136,17 @@ fn size(log: &Path) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// A slot of a replicated service, or a global service's place on this node.
+/// Returns the service ID and slot number. All tasks of a global service share one slot.
 fn slot(task: &Task) -> (&str, u64) {
     (&task.service_id, task.slot)
 }
 
-/// The numbers of those that are too many or too much, given the oldest first.
-fn surplus(kept: &[Kept], total: u64) -> Vec<u64> {
+/// Returns the numbers of the logs that exceed the per-slot count or the `total` size. The input is
+/// ordered oldest first.
+fn surplus(retained: &[RetainedLog], total: u64) -> Vec<u64> {
     let (mut slots, mut bytes) = (BTreeMap::new(), 0);
     let mut surplus = Vec::new();
-    for (newer, log) in kept.iter().rev().enumerate() {
+    for (newer, log) in retained.iter().rev().enumerate() {
         let count = slots.entry(slot(&log.task)).or_insert(0);
         if *count >= TASK_HISTORY || (newer > 0 && bytes + log.bytes > total) {
             surplus.push(log.number);
@@ -168,9 +171,9 @@ mod tests {
         }
     }
 
-    fn kept(number: u64, slot: u64, bytes: u64) -> Kept {
+    fn retained(number: u64, slot: u64, bytes: u64) -> RetainedLog {
         let task = task(&number.to_string(), slot);
-        Kept {
+        RetainedLog {
             number,
             task,
             bytes,
@@ -178,46 +181,47 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_has_its_newest_and_all_have_a_bound() {
-        let many: Vec<Kept> = (1..=8).map(|number| kept(number, 1, 10)).collect();
+    fn retention_is_limited_per_slot_and_in_total() {
+        let many: Vec<RetainedLog> = (1..=8).map(|number| retained(number, 1, 10)).collect();
         assert_eq!(surplus(&many, 1000), [3, 2, 1]);
-        let slots: Vec<Kept> = (1..=8).map(|number| kept(number, number, 10)).collect();
+        let slots: Vec<RetainedLog> = (1..=8).map(|number| retained(number, number, 10)).collect();
         assert_eq!(surplus(&slots, 1000), [0; 0]);
         assert_eq!(surplus(&slots, 50), [3, 2, 1]);
-        // One alone may be larger than the bound; a large one does not drive out smaller ones that are older.
-        assert_eq!(surplus(&[kept(1, 1, 5), kept(2, 2, 900)], 50), [1]);
-        let mixed = [kept(1, 1, 5), kept(2, 2, 900), kept(3, 3, 5)];
+        // The newest log may exceed the limit on its own. An oversized log in the middle does not
+        // evict smaller, older ones.
+        assert_eq!(surplus(&[retained(1, 1, 5), retained(2, 2, 900)], 50), [1]);
+        let mixed = [retained(1, 1, 5), retained(2, 2, 900), retained(3, 3, 5)];
         assert_eq!(surplus(&mixed, 50), [2]);
     }
 
     #[test]
     fn logs_are_found_again_after_a_restart_and_dropped_with_their_tasks() {
         let root = tempfile::tempdir().unwrap();
-        let logs = KeptLogs::open(root.path()).unwrap();
+        let logs = RetainedLogs::open(root.path()).unwrap();
         for (id, slot) in [("a", 1), ("b", 2), ("c", 1)] {
             let container = root.path().join(id);
             fs::create_dir_all(container.join(names::LOG)).unwrap();
             fs::write(container.join(names::LOG).join("0"), id).unwrap();
-            logs.keep(&container, &task(id, slot)).unwrap();
-            // Again, as after a crash in between.
-            logs.keep(&container, &task(id, slot)).unwrap();
+            logs.retain(&container, &task(id, slot)).unwrap();
+            // Repeat, as after a crash between two steps.
+            logs.retain(&container, &task(id, slot)).unwrap();
         }
         fs::create_dir(root.path().join("logs/9-half")).unwrap();
-        let logs = KeptLogs::open(root.path()).unwrap();
+        let logs = RetainedLogs::open(root.path()).unwrap();
         let text = |id: &str| {
             let dir = logs.find(&TaskId::from(id))?;
             Some(fs::read_to_string(dir.join(names::LOG).join("0")).unwrap())
         };
         assert_eq!(text("a").as_deref(), Some("a"));
-        let ids = |logs: &KeptLogs| -> Vec<String> {
+        let ids = |logs: &RetainedLogs| -> Vec<String> {
             logs.tasks().into_iter().map(|task| task.id).collect()
         };
         assert_eq!(ids(&logs), ["a", "b", "c"]);
-        logs.drop_of(&["a".to_owned(), "c".to_owned(), "x".to_owned()])
+        logs.remove_tasks(&["a".to_owned(), "c".to_owned(), "x".to_owned()])
             .unwrap();
         assert_eq!(ids(&logs), ["b"]);
         assert!(text("a").is_none());
-        logs.drop_of(&ids(&logs)).unwrap();
+        logs.remove_tasks(&ids(&logs)).unwrap();
         assert_eq!(fs::read_dir(root.path().join("logs")).unwrap().count(), 0);
     }
 }

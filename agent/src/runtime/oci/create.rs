@@ -1,4 +1,4 @@
-//! The making of a container: its files, then its shim.
+//! Creates a container: writes its files, then starts its shim.
 
 use std::borrow::Cow;
 use std::fs;
@@ -16,17 +16,17 @@ use crate::owner::Owner;
 use crate::runtime::images::pull::{blocking, parse};
 use crate::runtime::images::store::{ImageRecord, ImageStore};
 use crate::runtime::logs::file::LogLimits;
-use crate::runtime::logs::sent::Sent;
+use crate::runtime::logs::metadata::LogMetadata;
 use crate::runtime::shim::record::{ShimConfig, names};
 use crate::runtime::shim::{engine, files};
 use crate::runtime::spec::bundle::{self, ImageConfig, NodeFacts};
-use crate::runtime::spec::options::{self, HostSide, Sharing};
+use crate::runtime::spec::options::{self, HostResources, Sharing};
 use crate::runtime::spec::seccomp::UNCONFINED;
 use crate::runtime::spec::{apparmor, host, mounts};
 use crate::runtime::{ContainerConfig, ContainerFile, RuntimeError};
 
 impl OciRuntime {
-    /// An image that is on this node, with its configuration.
+    /// Returns the record and configuration of an image on this node.
     pub(super) async fn image(
         &self,
         reference: &str,
@@ -40,7 +40,7 @@ impl OciRuntime {
         .await?;
         let record = match record {
             Some(record) => record,
-            // It may be an ID.
+            // The reference may be an image ID.
             None => (self.find_image(reference).await).map_err(|_| RuntimeError::Failed {
                 step: "find image",
                 reason: format!("image {reference} is not on this node"),
@@ -50,8 +50,9 @@ impl OciRuntime {
         Ok((record, config))
     }
 
-    /// Writes a container's two directories. From then on they say which image it needs: that of `known`, if it has been
-    /// laid out before.
+    /// Writes the container's persistent and run directories, and returns their paths. The record
+    /// in them protects the image from garbage collection. If `known`, the record of an existing
+    /// standalone container, is given, its image is reused.
     pub(super) async fn prepare(
         &self,
         config: &ContainerConfig,
@@ -97,8 +98,8 @@ impl OciRuntime {
             .into_iter()
             .flatten();
         let env: Vec<&str> = env.filter_map(|entry| entry.as_str()).collect();
-        let sent = Sent::new(config, &record.config, &env)?;
-        let side = self.host_side(config).await?;
+        let sent = LogMetadata::new(config, &record.config, &env)?;
+        let side = self.host_resources(config).await?;
         let shm = dir.join(names::SHM).to_string_lossy().into_owned();
         options::apply(&mut bundle.spec, config, &self.host, &side, &shm)?;
         if let Some(mounts) = bundle.spec["mounts"].as_array_mut() {
@@ -109,7 +110,7 @@ impl OciRuntime {
             mounts.extend(config.files.iter().enumerate().map(file));
         }
         if !shared.is_empty() {
-            // Otherwise the runtime cuts all of its mounts off from the node's.
+            // Otherwise the OCI runtime disconnects all the container's mounts from the host's.
             bundle.spec["linux"]["rootfsPropagation"] = "shared".into();
         }
         if let Some(profile) = self.apparmor_profile(&config.host).await {
@@ -125,13 +126,13 @@ impl OciRuntime {
             OciEngine::Path(path) => Some(path.clone()),
         };
         let aside = match engine {
-            None => Some(engine::set_aside(&mut bundle.spec).map_err(failed_to_create)?),
+            None => Some(engine::take_deferred_setup(&mut bundle.spec).map_err(failed_to_create)?),
             Some(_) => None,
         };
         let (filter, aside) = aside.unzip();
         let shim = ShimConfig {
             id: owner.to_string(),
-            personal: matches!(owner, Owner::Container(_)),
+            standalone: matches!(owner, Owner::Container(_)),
             run_dir: run_dir.clone(),
             layers_dir: self.store.layers_dir(),
             layers: record
@@ -191,8 +192,9 @@ impl OciRuntime {
                 let part = to.join(part);
                 private_dir(&part).map_err(|err| named(&part, &err))?;
             }
-            // The root directory of the container, whose mode is the image's, or what the container has made of it.
-            if !to.join(names::LAID_OUT).exists() {
+            // The upper directory is the container's root. Keep its mode if the container already
+            // exists.
+            if !to.join(names::ROOTFS_CREATED).exists() {
                 let upper = to.join("upper");
                 let made = private_dir(&upper).and_then(|()| set_mode(&upper, 0o755));
                 made.map_err(|err| named(&upper, &err))?;
@@ -224,8 +226,8 @@ impl OciRuntime {
         Ok((dir, run_dir))
     }
 
-    /// What this host has for a container that asks for some of it.
-    async fn host_side(&self, config: &ContainerConfig) -> Result<HostSide, RuntimeError> {
+    /// Looks up the devices and shared namespaces that the container requests from the host.
+    async fn host_resources(&self, config: &ContainerConfig) -> Result<HostResources, RuntimeError> {
         let first = |what: &str, mode: &str| -> Result<Option<i32>, RuntimeError> {
             let Sharing::Container(id) = Sharing::parse(what, mode)? else {
                 return Ok(None);
@@ -237,7 +239,7 @@ impl OciRuntime {
         let dirs = self.config.device_descriptions.clone();
         let devices = tokio::task::spawn_blocking(move || host::devices(&host, &dirs)).await;
         let (devices, edits) = devices.expect("looking at devices does not panic")?;
-        Ok(HostSide {
+        Ok(HostResources {
             pid_of: first("PID", &config.host.pid_mode)?,
             ipc_of: first("IPC", &config.host.ipc_mode)?,
             devices,
@@ -245,7 +247,7 @@ impl OciRuntime {
         })
     }
 
-    /// The AppArmor profile for a container, if the kernel has AppArmor.
+    /// Returns the AppArmor profile for a container, if the kernel supports AppArmor.
     async fn apparmor_profile(&self, host: &HostOptions) -> Option<String> {
         let wanted = options::security_option(host, "apparmor");
         if host.privileged || wanted == Some("unconfined") {
@@ -255,7 +257,7 @@ impl OciRuntime {
         match profile.expect("reading files does not panic") {
             Ok(profile) => profile.map(|default| wanted.unwrap_or(default).to_owned()),
             Err(reason) => {
-                if !self.unprofiled.swap(true, Ordering::Relaxed) {
+                if !self.warned_no_apparmor.swap(true, Ordering::Relaxed) {
                     tracing::warn!(%reason, "containers run without an AppArmor profile");
                 }
                 None
@@ -263,23 +265,23 @@ impl OciRuntime {
         }
     }
 
-    /// Starts a shim and waits until it has made the container.
+    /// Starts a shim and waits, with a timeout, until it has created the container.
     pub(super) async fn spawn_shim(
         &self,
         config: &ContainerConfig,
         dir: &Path,
         run_dir: &Path,
     ) -> Result<(), RuntimeError> {
-        let making = self.spawn_shim_and_wait(dir, run_dir, &config.files);
-        if let Ok(made) = tokio::time::timeout(self.config.make_within, making).await {
+        let creating = self.spawn_shim_and_wait(dir, run_dir, &config.files);
+        if let Ok(made) = tokio::time::timeout(self.config.create_timeout, creating).await {
             return made;
         }
-        let seconds = self.config.make_within.as_secs_f32();
-        let reason = format!("it was not made within {seconds} s");
+        let seconds = self.config.create_timeout.as_secs_f32();
+        let reason = format!("timed out after {seconds} s");
         Err(failed_to_create(match binds(&config.spec).as_slice() {
             [] => reason,
             binds => format!(
-                "{reason}; perhaps what is mounted from this node does not answer: {}",
+                "{reason}; a bind mount source may be on an unresponsive file system: {}",
                 binds.join(", ")
             ),
         }))
@@ -303,30 +305,30 @@ impl OciRuntime {
             })
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Given up before it is on its own.
+            // Kill the shim if the caller gives up before the shim has daemonised.
             .kill_on_drop(true)
             .spawn()
             .map_err(|err| failed(format!("{}: {err}", self.config.shim_exe.display())))?;
         if let Some(mut stdin) = child.stdin.take() {
-            // If it does not read, it says why.
+            // If the shim stops reading, it reports the reason on its output.
             let _ = files::send(files, &mut stdin).await;
         }
         let mut stdout = child.stdout.take().expect("piped");
         let stderr = child.stderr.take().expect("piped");
-        let mut said = Vec::new();
-        let answer = async {
+        let mut response = Vec::new();
+        let read_response = async {
             let mut buffer = [0; 1024];
-            while !said.ends_with(b"\n") && said.len() < 64 << 10 {
+            while !response.ends_with(b"\n") && response.len() < 64 << 10 {
                 match stdout.read(&mut buffer).await? {
                     0 => break,
-                    n => said.extend_from_slice(&buffer[..n]),
+                    n => response.extend_from_slice(&buffer[..n]),
                 }
             }
             child.wait().await.map(drop)
         };
-        answer.await.map_err(|err| failed(err.to_string()))?;
-        let said = String::from_utf8_lossy(&said);
-        match said.trim().split_once(' ') {
+        read_response.await.map_err(|err| failed(err.to_string()))?;
+        let response = String::from_utf8_lossy(&response);
+        match response.trim().split_once(' ') {
             Some(("ok", _)) => Ok(()),
             Some(("invalid", reason)) => Err(RuntimeError::InvalidConfig(reason.to_owned())),
             Some((_, reason)) => Err(failed(reason.to_owned())),
@@ -342,12 +344,15 @@ impl OciRuntime {
     }
 }
 
-/// What the shim mounts first, so that the container's mounts come from there.
+/// Sources that the shim mounts at staging paths first. The container's mounts then refer to those
+/// paths.
 #[derive(Default)]
 struct Staged {
-    /// Volumes, and directories in them: such a path may have links, which others write.
+    /// Volume subpaths, as (volume, subpath). They need safe resolution, because other containers
+    /// can create symlinks in a volume.
     parts: Vec<(String, String)>,
-    /// Paths that are shared with the node, which the shim's own namespace is not, and their places.
+    /// Bind mounts with shared propagation, as (source, staging path). The shim's own mount
+    /// namespace does not propagate to the host.
     shared: Vec<(String, PathBuf)>,
 }
 
@@ -375,7 +380,7 @@ fn staged<'a>(config: &'a ContainerConfig, dir: &Path) -> (Cow<'a, ContainerConf
     (config, Staged { parts, shared })
 }
 
-/// How much is kept of a container's output: as it says, and as the node says where it does not.
+/// Returns the log limits from the driver options, with the node's limits as defaults.
 fn log_limits(driver: Option<&LogDriver>, node: LogLimits) -> LogLimits {
     let (bytes, files) = driver.map_or((None, None), LogDriver::limits);
     LogLimits {
@@ -384,14 +389,14 @@ fn log_limits(driver: Option<&LogDriver>, node: LogLimits) -> LogLimits {
     }
 }
 
-/// Paths of this node that the container has mounted.
+/// Returns the host paths of the container's bind mounts.
 pub(super) fn binds(spec: &ContainerSpec) -> Vec<String> {
     let binds = spec.mounts.iter();
     let binds = binds.filter(|mount| mount.r#type() == MountType::Bind);
     binds.map(|mount| mount.source.clone()).collect()
 }
 
-/// A directory that only root can look into, also if it was there with other permissions.
+/// Creates a directory that only root can access, or restricts it if it exists.
 pub(super) fn private_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     set_mode(dir, 0o700)
