@@ -1,12 +1,12 @@
-//! Small programs that the kernel runs for us: their instructions, and how they are loaded.
+//! Minimal eBPF support: instruction encoding, program loading and hash maps.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
-/// Number of a register: 0 has the result, 1 what the program is called with, 10 the end of its stack.
+/// An eBPF register number: 0 holds the result, 1 the program's context, 10 the frame pointer.
 pub(crate) type Register = u8;
 
-/// One instruction of the kernel's machine.
+/// Encodes one eBPF instruction.
 pub(crate) fn instruction(code: u8, to: Register, from: Register, offset: i16, value: i32) -> u64 {
     let [offset0, offset1] = offset.to_ne_bytes();
     let [a, b, c, d] = value.to_ne_bytes();
@@ -17,7 +17,7 @@ pub(crate) fn instruction(code: u8, to: Register, from: Register, offset: i16, v
     u64::from_ne_bytes([code, registers, offset0, offset1, a, b, c, d])
 }
 
-/// `BPF_PROG_TYPE_SCHED_CLS`: sees the packets of a link.
+/// `BPF_PROG_TYPE_SCHED_CLS`: a tc classifier, which runs for each packet of an interface.
 pub(crate) const CLASSIFIER: u32 = 3;
 
 const MAP_CREATE: i32 = 0;
@@ -38,7 +38,8 @@ struct Load {
     log: u64,
 }
 
-/// Has the kernel check and keep a program of this kind. It goes with the descriptor, unless it was attached.
+/// Loads a program of type `kind` into the kernel, which verifies it. Closing the descriptor
+/// unloads the program unless it is attached.
 pub(crate) fn load(kind: u32, program: &[u64]) -> io::Result<OwnedFd> {
     let load = Load {
         kind,
@@ -48,11 +49,11 @@ pub(crate) fn load(kind: u32, program: &[u64]) -> io::Result<OwnedFd> {
         ..Load::default()
     };
     let loaded = call(PROG_LOAD, &load)?;
-    // SAFETY: a new descriptor that nobody else knows.
+    // SAFETY: the kernel just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(loaded) })
 }
 
-/// A hash table that programs read: from two numbers to two numbers. It lasts as long as a program refers to it.
+/// An eBPF hash map with `[u32; 2]` keys and values. It lives as long as a program refers to it.
 #[derive(Debug)]
 pub(crate) struct Map(OwnedFd);
 
@@ -66,12 +67,12 @@ struct Element {
 }
 
 impl Map {
-    /// An empty one for at most so many entries.
+    /// Creates an empty map with a capacity of `entries`.
     pub(crate) fn new(entries: u32) -> io::Result<Self> {
         const HASH: u32 = 1;
         const GROWS: u32 = 1;
         let made = call(MAP_CREATE, &[HASH, 8, 8, entries, GROWS])?;
-        // SAFETY: a new descriptor that nobody else knows.
+        // SAFETY: the kernel just returned this descriptor, so it has no other owner.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(made) }))
     }
 
@@ -94,7 +95,7 @@ impl Map {
         .map(drop)
     }
 
-    /// The instructions that put it into a register.
+    /// Returns the instructions that load the map's address into `register`.
     pub(crate) fn load_into(&self, register: Register) -> [u64; 2] {
         const IS_MAP: Register = 1;
         [
@@ -104,9 +105,10 @@ impl Map {
     }
 }
 
-/// The system call, with the part of `union bpf_attr` that the command reads.
+/// Calls `bpf(2)`. `attributes` is the part of `union bpf_attr` that `command` reads.
 pub(crate) fn call<T>(command: i32, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads that many bytes, and what they point to, which all live through the call.
+    // SAFETY: the kernel reads `size_of::<T>()` bytes and the memory they point to, all of which
+    // outlives the call.
     let result = unsafe {
         let attributes = std::ptr::from_ref(attributes);
         libc::syscall(libc::SYS_bpf, command, attributes, size_of::<T>())

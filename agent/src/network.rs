@@ -1,10 +1,23 @@
-//! The seam to the kernel's networking.
+//! The data plane: container networking in the Linux kernel, behind the [`Dataplane`] trait.
 //!
-//! A sandbox is the network namespace of a container, or of the node itself. Overlay networks exist in
-//! the kernel exactly while a sandbox is attached to them; bridges of this node's own ([`bridges`]) from their
-//! creation until their removal. The dataplane is told what the tables say ([`Dataplane::set_network`]) and makes the kernel
-//! agree; it validates before it touches anything, undoes what it began when a
-//! step fails, and treats "already there" and "already gone" as success.
+//! A sandbox is the network namespace of a container, or of the node itself. An overlay network
+//! exists in the kernel only while a sandbox is attached to it; a node-local bridge ([`bridges`])
+//! exists from its creation until its removal. The agent passes in each network's endpoint table
+//! ([`Dataplane::set_network`]), and the data plane programs the kernel to match. It validates
+//! input before changing anything, rolls back when a step fails, and treats "already exists" and
+//! "already removed" as success.
+//!
+//! | Subject | Modules |
+//! |---|---|
+//! | The [`Dataplane`] implementation and its state | [`kernel`], `inner`, `tables`, `sandbox` |
+//! | VXLAN overlays | `overlay`, `links`, `fast_path` |
+//! | Service discovery and load balancing | [`dns`], `lb`, `drain` |
+//! | Egress, bridges and host-mode ports | `gateway`, [`bridges`], `host_port`, `ipv6` |
+//! | The routing mesh | `ingress` |
+//! | Encryption and network policies | `tunnel`, `policy` |
+//! | Recovery after a restart or an external change | `adopt`, `repair` |
+//! | Diagnostics | `check`, `mesh` |
+//! | Netlink, nftables and namespaces | [`host`] |
 
 pub mod bridges;
 mod check;
@@ -20,25 +33,21 @@ pub mod host;
 mod ingress;
 mod inner;
 mod ipv6;
-mod keeper;
+mod repair;
 pub mod kernel;
 mod lb;
 mod links;
 mod mesh;
-pub mod names;
+pub mod dns;
 mod overlay;
-pub use overlay::mac_of;
 mod policy;
-mod port;
-mod publish;
-mod reconcile;
-pub(crate) mod requests;
-mod rules;
+mod host_port;
+mod adopt;
+pub(crate) mod request_counter;
 mod sandbox;
-mod shortcut;
+mod fast_path;
 mod tables;
 mod tunnel;
-mod upkeep;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -48,7 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use names::resolvconf::ResolvConf;
+use dns::resolvconf::ResolvConf;
 use swarm_proto::defaults::GATEWAY_BRIDGE as BRIDGE;
 use swarm_proto::v1::{
     BridgeNetwork, CheckNodeResponse, Denial, EndpointEntry, Hop, Network, PortConfig,
@@ -59,16 +68,19 @@ use tokio::sync::watch;
 
 use crate::owner::Owner;
 
-/// Links in the namespace of the host that all nodes have alike.
+pub use overlay::mac_of;
+
+/// Host interfaces that the data plane creates under the same name on every node.
 pub(crate) const OWN_LINKS: [&str; 2] = [BRIDGE, ingress::LINK];
 
-/// Runs the helper that this process was started as, `names` or `tunnel`; `None` if it is neither.
+/// Runs the DNS helper (`names`) or the WireGuard helper (`tunnel`) if the first command-line
+/// argument selects one. Returns `None` otherwise.
 #[must_use]
 pub fn reexec() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let ended = match args.next()?.to_str()? {
-        "names" => names::names_main(args),
-        "tunnel" => tunnel::helper::main().map_err(|error| format!("tunnel: {error}")),
+        "names" => dns::helper_main(args),
+        "tunnel" => tunnel::userspace::main().map_err(|error| format!("tunnel: {error}")),
         _ => return None,
     };
     Some(
@@ -78,7 +90,7 @@ pub fn reexec() -> Option<ExitCode> {
     )
 }
 
-/// Names the step of ours at which the kernel refused.
+/// Returns a closure that wraps an error in [`NetworkError::Kernel`], naming the failed step.
 fn failed_to<E: std::fmt::Display>(step: impl Into<String>) -> impl FnOnce(E) -> NetworkError {
     let step = step.into();
     move |error| NetworkError::Kernel {
@@ -87,25 +99,25 @@ fn failed_to<E: std::fmt::Display>(step: impl Into<String>) -> impl FnOnce(E) ->
     }
 }
 
-/// Everything the dataplane must know of one network: the newest assignments' view.
+/// The desired state of one network, from the node's latest assignments.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NetworkView {
     /// The network itself.
     pub network: Network,
     /// The endpoint table.
     pub endpoints: imbl::OrdMap<TaskId, Arc<EndpointEntry>>,
-    /// The services with an endpoint on it.
+    /// The services that have an endpoint on the network.
     pub services: imbl::OrdMap<ServiceId, Arc<ServiceEntry>>,
 }
 
 impl NetworkView {
-    /// The endpoint that has this address.
+    /// Returns the endpoint that has this address.
     fn holder(&self, addr: IpAddr) -> Option<&EndpointEntry> {
         let mut rows = self.endpoints.values().map(AsRef::as_ref);
         rows.find(|row| row.addrs().any(|own| own == addr))
     }
 
-    /// "web.1", or the name of a person's container.
+    /// Returns an endpoint's display name: "web.1", or the name of a standalone container.
     fn short_name(&self, row: &EndpointEntry) -> String {
         match self.services.get(row.service_id.as_str()) {
             Some(service) if row.slot > 0 => format!("{}.{}", service.name, row.slot),
@@ -115,50 +127,55 @@ impl NetworkView {
     }
 }
 
-/// One sandbox.
+/// The desired state of one sandbox.
 ///
-/// A task has always a way out, if only by the gateway bridge. A person's container has what is listed: without any
-/// attachment only its loopback (`--network none`). Containers in the host's namespace, or in that of another container,
-/// have no sandbox of their own: they get the path of the other one's, [`Sandbox::netns`].
+/// A task that lists no network still gets egress through the gateway bridge. A standalone
+/// container gets only the listed attachments; with none, it has only loopback (`--network none`).
+/// Containers that share the namespace of the host or of another container have no sandbox; the
+/// latter use the other container's [`Sandbox::netns`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxSpec {
-    /// Whose it is.
+    /// The task, standalone container or node that the sandbox belongs to.
     pub owner: Owner,
-    /// "web.1.<task id>", for names.
+    /// The container's DNS name, such as "web.1.<task id>".
     pub name: String,
-    /// In order: the first becomes eth0. Each network must have been given by `set_network` or `ensure_bridge`.
+    /// Attachments in interface order: the first becomes eth0. Each network must have been
+    /// registered with `set_network` or `ensure_bridge`.
     pub attachments: Vec<SandboxAttachment>,
-    /// Its place on the ingress network, if it is published there. For the node itself, this is all.
+    /// The attachment to the ingress network, if ports are published there. The node's own
+    /// sandbox has no other attachment.
     pub ingress: Option<SandboxAttachment>,
-    /// Ports published on this host (mode=host): at one of its addresses, or at all.
+    /// Ports published on this host (mode=host), on one host address or on all.
     pub host_ports: Vec<PortConfig>,
-    /// Name servers that other names are forwarded to; empty = the host's.
+    /// Upstream DNS servers for external names; empty = the host's.
     pub nameservers: Vec<IpAddr>,
-    /// Domains that short names are looked for in; empty = the host's.
+    /// DNS search domains; empty = the host's.
     pub search: Vec<String>,
 }
 
-/// One network of a sandbox.
+/// A sandbox's requested attachment to one network.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxAttachment {
     /// The network.
     pub network_id: NetworkId,
-    /// Its address on it, with prefix length. On a bridge, where the prefix may be left out, empty = any free one.
+    /// The IP address with prefix length. On a bridge the prefix is optional, and an empty string
+    /// allocates a free address.
     pub addr: String,
-    /// Its IPv6 address beside an IPv4 one, with prefix length; empty = none.
+    /// The IPv6 address of a dual-stack endpoint, with prefix length; empty = none.
     pub addr6: String,
-    /// On a bridge: its Ethernet address, "02:42:ac:11:00:02"; empty = made of the address.
+    /// Bridges only: the MAC address, "02:42:ac:11:00:02"; empty = derived from the IP address.
     pub mac: String,
-    /// On a bridge: names by which others on it find this container, besides its own. (Managers tell those of overlays.)
+    /// Bridges only: extra DNS names of the container. Overlay aliases come from the managers.
     pub aliases: Vec<String>,
-    /// Names that only this sandbox has for others on the network, and the names by which all find these.
+    /// Docker links: pairs of an alias that only this sandbox resolves and the target's DNS name.
     pub links: Vec<(String, String)>,
-    /// On a bridge: the one with the highest has the default route; among equals, the first by the network's name.
+    /// Bridges only: the attachment with the highest priority gets the default route. Ties go to
+    /// the first network by name.
     pub gateway_priority: i32,
 }
 
 impl SandboxAttachment {
-    /// A place with this address, and nothing else that is special.
+    /// Creates an attachment with this address and default options.
     pub fn new(network_id: NetworkId, addr: impl Into<String>) -> Self {
         Self {
             network_id,
@@ -172,103 +189,107 @@ impl SandboxAttachment {
     }
 }
 
-/// A sandbox's place on one network, as it is.
+/// A sandbox's actual attachment to one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     /// The network.
     pub network_id: NetworkId,
-    /// Its address, with prefix length.
+    /// The IP address, with prefix length.
     pub addr: String,
-    /// Ethernet address, "02:42:ac:11:00:02".
+    /// The MAC address, "02:42:ac:11:00:02".
     pub mac: String,
-    /// The network's own address on this node; `None` if it has none.
+    /// The host's address on the network; `None` if the host has none.
     pub gateway: Option<IpAddr>,
-    /// Name of the link in the sandbox: "eth0".
+    /// The interface name inside the sandbox, such as "eth0".
     pub link: String,
 }
 
 /// A sandbox that is ready for its container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sandbox {
-    /// Namespace file.
+    /// Path of the network namespace file.
     pub netns: PathBuf,
-    /// In the order of the spec.
+    /// The endpoints, in the order of the spec's attachments.
     pub endpoints: Vec<Endpoint>,
-    /// The address on the gateway bridge; `None` if all networks are internal, or a bridge is the way out.
+    /// The address on the gateway bridge; `None` if all networks are internal or another bridge
+    /// provides egress.
     pub gateway_addr: Option<IpAddr>,
-    /// The node's own address where the sandbox's way out begins: "host-gateway" among a container's hosts.
+    /// The host's address on the sandbox's egress bridge, which `host-gateway` resolves to.
     pub host_addr: Option<IpAddr>,
-    /// Host ports as bound (dynamic ones filled in).
+    /// The bound host ports, with dynamically allocated port numbers filled in.
     pub host_ports: Vec<PortConfig>,
-    /// How the host itself looks names up.
+    /// The host's DNS resolver configuration.
     pub resolver: ResolvConf,
 }
 
-fn by(program: &str) -> String {
+fn used_by(program: &str) -> String {
     match program {
         "" => String::new(),
         program => format!(" by {program}"),
     }
 }
 
-/// What went wrong in the kernel.
+/// An error of the data plane.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// A published port is in use on this host.
-    #[error("port {port} is already in use on this node{}", by(.program))]
+    #[error("port {port} is already in use on this node{}", used_by(.program))]
     PortTaken {
         /// Host port.
         port: u32,
-        /// The program that has it; empty if it is not known.
+        /// The process that uses the port; empty if unknown.
         program: String,
     },
     /// A bridge's subnet is in use on this host already.
     #[error("Pool overlaps with other one on this address space")]
     PoolOverlaps,
-    /// Another container has the address that was asked for, or the bridge has it itself.
+    /// The requested address belongs to another container or to the bridge.
     #[error("Address already in use")]
     AddressTaken,
-    /// A bridge cannot be removed while containers are on it.
+    /// A bridge cannot be removed while containers are attached to it.
     #[error("network {0} has active endpoints")]
     InUse(String),
-    /// A table or spec that makes no sense.
+    /// An endpoint table or a spec is invalid, or conflicts with the host's configuration.
     #[error("{0}")]
     Invalid(String),
     /// A kernel call failed.
     #[error("{step}: {reason}")]
     Kernel {
-        /// What was tried, on what: "create vxlan link of network 3k2…".
+        /// The failed operation and its object: "create vxlan link of network 3k2…".
         step: String,
-        /// What the kernel said.
+        /// The kernel's error message.
         reason: String,
     },
 }
 
-/// Makes the kernel agree with the tables.
+/// Programs the kernel to match the desired state of networks and sandboxes.
 #[async_trait::async_trait]
 pub trait Dataplane: Send + Sync + 'static {
-    /// Adopts what an earlier process left in the kernel for the sandboxes of tasks and of the node, and removes everything
-    /// else of ours but what belongs to persons' own containers. Called whenever the node becomes a member, before all
-    /// else that concerns tasks. Interrupts no packet of an adopted sandbox.
+    /// Adopts the listed sandboxes of tasks and of the node from a previous process, without
+    /// interrupting their traffic. Removes all other kernel state of the data plane, except that of
+    /// standalone containers. Called whenever the node becomes a cluster member, before any other
+    /// call that concerns tasks.
     async fn reconcile(&self, sandboxes: Vec<SandboxSpec>) -> Result<(), NetworkError>;
 
-    /// The same for persons' own containers: adopts their sandboxes, makes these bridges what they should be, and removes all
-    /// other bridges and sandboxes of persons. Called once in the life of a process, before `reconcile`.
-    /// Afterwards `ensure_sandbox` tells what an adopted sandbox has.
-    async fn reconcile_own(
+    /// Adopts the listed sandboxes of standalone containers, creates or repairs the listed bridges,
+    /// and removes all other standalone sandboxes and bridges. Called once per process, before
+    /// `reconcile`. Afterwards `ensure_sandbox` returns the state of an adopted sandbox.
+    async fn reconcile_standalone(
         &self,
         bridges: Vec<BridgeNetwork>,
         sandboxes: Vec<SandboxSpec>,
     ) -> Result<(), NetworkError>;
 
-    /// Makes a bridge of this node's own, if it is not there. Returns it with its subnet and gateway, chosen where none
-    /// were given: it is to be kept, and given again, like this. [`bridges::default_bridge`] is the one that is called "bridge".
+    /// Creates a node-local bridge if it does not exist. Returns the network with its subnet and
+    /// gateway, which are allocated if unset; the caller must store the result and pass it in later
+    /// calls. [`bridges::default_bridge`] describes the network named "bridge".
     async fn ensure_bridge(&self, bridge: &BridgeNetwork) -> Result<BridgeNetwork, NetworkError>;
 
-    /// Removes it. Already gone is success; refused while a sandbox is on it.
+    /// Removes a bridge. Succeeds if it is already gone; fails while a sandbox is attached.
     async fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError>;
 
-    /// Who this node is, the address that VXLAN packets leave from, and the port; before the first `ensure_sandbox`.
+    /// Sets the node's ID and the source address and UDP port of VXLAN packets. Must be called
+    /// before the first `ensure_sandbox`.
     async fn set_underlay(
         &self,
         node: &NodeId,
@@ -276,58 +297,63 @@ pub trait Dataplane: Send + Sync + 'static {
         port: u16,
     ) -> Result<(), NetworkError>;
 
-    /// The newest tables of a network. Returns when every namespace concerned has them, and says for how long clients may
-    /// still use addresses that names no longer give.
+    /// Applies the latest tables of a network to every affected namespace. Returns how long
+    /// clients may still have withdrawn addresses in their DNS caches.
     async fn set_network(&self, view: NetworkView) -> Result<Duration, NetworkError>;
 
-    /// The network is no longer assigned; its last sandbox is gone or about to go.
+    /// Forgets a network that is no longer assigned. Its last sandbox is gone or being removed.
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError>;
 
-    /// Makes the namespace with all its endpoints, names and balancing, and the networks it needs. One that is there gets
-    /// the attachments and ports that are new and loses those that are no longer listed; the others are not disturbed.
+    /// Creates a sandbox with its endpoints, DNS and load balancing, and the networks it needs.
+    /// Updates an existing sandbox by adding and removing attachments and ports; unchanged ones
+    /// are not interrupted.
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError>;
 
-    /// Drains a sandbox: returns when no inbound connection is in use. After `limit` it briefly holds back responses
-    /// and returns, so the container must be signalled at once. `say` gets the number of connections if the wait is long.
-    async fn callers_gone(&self, owner: &Owner, limit: Duration, say: &(dyn Fn(usize) + Sync));
+    /// Waits until no inbound connection of a sandbox is in use. After `limit` it briefly holds
+    /// back responses and returns, so the container must be signalled at once. If the wait is long,
+    /// calls `on_wait` with the number of connections.
+    async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync));
 
-    /// Removes it, and each network that it was the last one on. A drained sandbox first delivers its last responses.
+    /// Removes a sandbox and every network that it was the last user of. A drained sandbox first
+    /// delivers its last responses.
     async fn remove_sandbox(&self, owner: &Owner) -> Result<(), NetworkError>;
 
-    /// Removes every trace of tasks and their networks: the node leaves its swarm. Persons' own containers and bridges stay.
+    /// Removes all tasks' sandboxes and networks when the node leaves the swarm. Standalone
+    /// containers and their bridges stay.
     async fn teardown(&self) -> Result<(), NetworkError>;
 
-    /// For `network ls` on a worker: the gateway bridge, and the networks that exist in the kernel now.
+    /// Returns the cluster networks that exist on this node, for `network ls` on a worker.
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network>;
 
-    /// CIDR of the gateway bridge, once it is there.
+    /// Returns the subnet (CIDR) of the gateway bridge, if the bridge exists.
     fn gateway_subnet(&self) -> Option<String>;
 
-    /// CIDRs of networks that every node has for itself: what routes lead there is nobody else's business.
-    fn own_subnets(&self) -> Vec<String> {
+    /// Returns the node-local subnets (CIDRs). Host routes to them are not reported to managers.
+    fn local_subnets(&self) -> Vec<String> {
         self.gateway_subnet().into_iter().collect()
     }
 
-    /// What on this host stands in the way of containers' traffic and only people can change, now and later:
-    /// one sentence each, for the node's status.
+    /// Subscribes to host problems that block container traffic and need an operator. Each entry
+    /// is one sentence for the node's status.
     fn problems(&self) -> watch::Receiver<Vec<String>>;
 
-    /// The node's newest public WireGuard key, now and later; empty if it has none.
+    /// Subscribes to the node's latest public WireGuard key, which is empty if it has none.
     fn tunnel_key(&self) -> watch::Receiver<Bytes> {
         watch::channel(Bytes::new()).1
     }
 
-    /// What the checks in the background have found: broken now, or mended of late.
+    /// Returns the current and the recently repaired faults that the background checks found.
     fn faults(&self) -> Vec<Hop> {
         Vec::new()
     }
 
-    /// Checks everything now, and tries these connections. Takes some seconds if something is broken.
+    /// Runs all checks now and tests the given connections. Takes a few seconds if there is a
+    /// fault.
     async fn check(&self, _trials: Vec<Trial>) -> Result<CheckNodeResponse, NetworkError> {
         Ok(CheckNodeResponse::default())
     }
 
-    /// What policies have kept from the containers of this node.
+    /// Returns the connections to this node's containers that network policies have denied.
     async fn denials(&self) -> Result<Vec<Denial>, NetworkError> {
         Ok(Vec::new())
     }

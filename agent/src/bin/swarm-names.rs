@@ -1,4 +1,4 @@
-//! The helpers of the data plane alone, for its tests: `swarmd names …` and `swarmd tunnel …` are the same.
+//! A test binary with only the DNS and WireGuard helpers (`swarmd names`, `swarmd tunnel`).
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! Bridges of this node's own: Docker's network `bridge`, and those that persons make.
+//! Validation and subnet allocation for node-local bridge networks: Docker's default network
+//! `bridge` and user-defined ones.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,34 +14,34 @@ use super::ingress::LINK as INGRESS;
 use super::overlay::short;
 use super::{BRIDGE as GATEWAY, NetworkError};
 
-/// Identifier and name of the bridge that a container is on unless its person says otherwise.
+/// ID and name of the default network of standalone containers.
 pub const DEFAULT: &str = "bridge";
-/// Link of that bridge: not `docker0`, which belongs to a Docker Engine on the same host.
+/// Interface of the default bridge. `docker0` is left to a Docker Engine on the same host.
 pub const DEFAULT_LINK: &str = "swarm0";
 
-/// All bridges are of IPv4.
+/// The address family of all bridges.
 pub(super) const FAMILY: Family = Family::V4;
-/// Characters of a link's name.
+/// Maximum length of an interface name, in bytes.
 const LINK_MAX: usize = 15;
 
-/// Options of a bridge, as Docker's clients write them.
+/// Docker's driver options for bridge networks.
 pub mod option {
-    /// Name of the link on the host.
+    /// The name of the bridge interface on the host.
     pub const LINK: &str = "com.docker.network.bridge.name";
-    /// "false": containers on the bridge do not reach each other.
+    /// "false" blocks traffic between containers on the bridge.
     pub const ICC: &str = "com.docker.network.bridge.enable_icc";
-    /// "false": the outside sees the containers' own addresses.
+    /// "false" disables source NAT for outbound traffic.
     pub const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-    /// Where ports are published that name no address of the host.
+    /// The default host address for published ports.
     pub const HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
-    /// Largest packet, in bytes.
+    /// The MTU, in bytes.
     pub const MTU: &str = "com.docker.network.driver.mtu";
     /// "true" for [`super::DEFAULT`].
     pub const IS_DEFAULT: &str = "com.docker.network.bridge.default_bridge";
 }
 
-/// The bridge that is called "bridge", for [`super::Dataplane::ensure_bridge`]. Whoever keeps bridges makes it before the first
-/// container, or the first question about it, and keeps it like any other.
+/// Returns the network named "bridge", for [`super::Dataplane::ensure_bridge`]. The caller creates
+/// it when a container or an API request first needs it, and stores it like any other bridge.
 #[must_use]
 pub fn default_bridge() -> BridgeNetwork {
     let options = [
@@ -60,30 +61,30 @@ pub fn default_bridge() -> BridgeNetwork {
     }
 }
 
-/// A bridge on the host, checked: one that a person has made, or the gateway bridge.
+/// The validated configuration of a host bridge: a bridge network or the gateway bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BridgePlan {
     /// The network.
     pub id: NetworkId,
-    /// Of the network.
+    /// The network's name.
     pub name: String,
-    /// Name of the link on the host.
+    /// The name of the bridge interface on the host.
     pub link: String,
     /// The bridge's own address, with prefix length.
     pub addr: Ipv4Net,
-    /// Containers' addresses are taken from it.
+    /// The range that container addresses are allocated from.
     pub range: Ipv4Net,
-    /// But these belong to somebody else.
+    /// Addresses excluded from allocation (`--aux-address`).
     pub reserved: Vec<Ipv4Addr>,
-    /// Largest packet.
+    /// The MTU, in bytes.
     pub mtu: u32,
-    /// Containers on it do not reach each other, but for published ports.
-    pub apart: bool,
-    /// The outside sees the host's address instead of the containers'.
+    /// Whether containers on the bridge reach each other only through published ports.
+    pub icc_disabled: bool,
+    /// Whether outbound traffic is source-NATed to the host's address.
     pub masquerade: bool,
-    /// Nothing leaves it, and nothing comes in.
+    /// Whether all traffic to and from other networks is blocked.
     pub internal: bool,
-    /// Where ports are published that name no address; `None` = at all.
+    /// The default host address for published ports; `None` = all addresses.
     pub published_at: Option<IpAddr>,
 }
 
@@ -102,28 +103,28 @@ fn flag(bridge: &BridgeNetwork, name: &str, otherwise: bool) -> Result<bool, Net
     }
 }
 
-/// Its link on the host, as asked for or made of its identifier.
+/// Returns the bridge's interface name: the configured one, or one derived from the network ID.
 fn link_of(bridge: &BridgeNetwork) -> Result<String, NetworkError> {
-    let asked = bridge.options.get(option::LINK).map(String::as_str);
-    let Some(link) = asked.filter(|link| !link.is_empty()) else {
+    let requested = bridge.options.get(option::LINK).map(String::as_str);
+    let Some(link) = requested.filter(|link| !link.is_empty()) else {
         return Ok(format!("br-{}", short(&docker_id(&bridge.id))));
     };
     let plain = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b':';
     if link.len() > LINK_MAX || !link.bytes().all(plain) || [".", "..", "lo"].contains(&link) {
         return Err(invalid(format!(
-            "{link:?} cannot be the name of a bridge: at most {LINK_MAX} characters, no space, slash or colon"
+            "invalid bridge name {link:?}: use at most {LINK_MAX} characters, no space, slash or colon"
         )));
     }
     if [GATEWAY, INGRESS].contains(&link) || link.starts_with("swg") || link.starts_with("swb") {
         return Err(invalid(format!(
-            "the link name {link} is in use by this node itself"
+            "the interface name {link} is reserved for swarm: choose another"
         )));
     }
     Ok(link.to_owned())
 }
 
 impl BridgePlan {
-    /// The gateway bridge.
+    /// Returns the configuration of the gateway bridge.
     pub fn gateway(addr: Ipv4Net, mtu: u32) -> Self {
         Self {
             id: GATEWAY.into(),
@@ -133,23 +134,23 @@ impl BridgePlan {
             range: addr.trunc(),
             reserved: Vec::new(),
             mtu,
-            apart: true,
+            icc_disabled: true,
             masquerade: true,
             internal: false,
             published_at: None,
         }
     }
 
-    /// It is the gateway bridge, not a person's.
+    /// Whether this is the gateway bridge rather than a bridge network.
     pub fn is_gateway(&self) -> bool {
         self.id.as_str() == GATEWAY
     }
 
-    /// Checks what a person has asked for, once it has a subnet.
+    /// Validates a bridge network. Its subnet must already be set.
     pub fn parse(bridge: &BridgeNetwork) -> Result<Self, NetworkError> {
         let pool = bridge.pool.clone().unwrap_or_default();
         let subnet: Ipv4Net = (pool.subnet.parse())
-            .map_err(|_| invalid(format!("{:?} is no IPv4 subnet", pool.subnet)))?;
+            .map_err(|_| invalid(format!("invalid IPv4 subnet {:?}", pool.subnet)))?;
         if subnet != subnet.trunc() {
             return Err(invalid(format!(
                 "invalid subnet {subnet}: it should be {}",
@@ -158,7 +159,7 @@ impl BridgePlan {
         }
         if !(8..=30).contains(&subnet.prefix_len()) {
             return Err(invalid(format!(
-                "subnet {subnet} has no room for containers, or too much: /8 to /30"
+                "invalid subnet {subnet}: the prefix length must be between /8 and /30"
             )));
         }
         let inside = |addr: &Ipv4Addr| {
@@ -201,7 +202,7 @@ impl BridgePlan {
                 .filter(|mtu| (68..=65535).contains(mtu))
                 .ok_or_else(|| {
                     invalid(format!(
-                        "{mtu:?} is no usable packet size: 68 to 65535 bytes"
+                        "invalid MTU {mtu:?}: use 68 to 65535 bytes"
                     ))
                 })?,
         };
@@ -209,7 +210,7 @@ impl BridgePlan {
             "" => None,
             at => {
                 let at: Ipv4Addr = (at.parse()).map_err(|_| {
-                    invalid(format!("{at:?} is no IPv4 address to publish ports at"))
+                    invalid(format!("invalid IPv4 address {at:?} for published ports"))
                 })?;
                 Some(IpAddr::V4(at)).filter(|at| !at.is_unspecified())
             }
@@ -224,7 +225,7 @@ impl BridgePlan {
             range: range.trunc(),
             reserved,
             mtu,
-            apart: !flag(bridge, option::ICC, true)?,
+            icc_disabled: !flag(bridge, option::ICC, true)?,
             masquerade: flag(bridge, option::MASQUERADE, true)?,
             internal: bridge.internal,
             published_at,
@@ -236,7 +237,8 @@ pub(super) fn overlap(one: &IpNet, other: &IpNet) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
 }
 
-/// The first of Docker's subnets for bridges that overlaps none of these. 172.17.0.0/16 is for [`DEFAULT`], if it can be had.
+/// Returns the first of Docker's default bridge subnets that overlaps none of `taken`.
+/// 172.17.0.0/16 is reserved for [`DEFAULT`].
 pub(super) fn free_subnet(is_default: bool, taken: &[IpNet]) -> Result<Ipv4Net, NetworkError> {
     let first = if is_default { 17 } else { 18 };
     let large = (first..32).map(|n| Ipv4Net::new_assert([172, n, 0, 0].into(), 16));
@@ -254,7 +256,7 @@ pub(super) fn free_subnet(is_default: bool, taken: &[IpNet]) -> Result<Ipv4Net, 
     })
 }
 
-/// Whether a subnet that was asked for is free among those of other bridges.
+/// Fails if a requested subnet overlaps the subnet of another bridge.
 pub(super) fn check_subnet(subnet: Ipv4Net, others: &[IpNet]) -> Result<(), NetworkError> {
     match others
         .iter()
@@ -290,10 +292,10 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_is_what_its_options_say() {
+    fn bridge_options_are_parsed() {
         let plain = BridgePlan::parse(&bridge("172.20.0.0/16", "", "", &[])).unwrap();
         assert_eq!(plain.addr.to_string(), "172.20.0.1/16");
-        assert!(!plain.apart && plain.masquerade && plain.link.starts_with("br-"));
+        assert!(!plain.icc_disabled && plain.masquerade && plain.link.starts_with("br-"));
         let options = [
             (option::LINK, "mybr"),
             (option::ICC, "false"),
@@ -304,23 +306,23 @@ mod tests {
         let special = bridge("10.1.0.0/24", "10.1.0.9", "10.1.0.128/25", &options);
         let special = BridgePlan::parse(&special).unwrap();
         assert_eq!((special.link.as_str(), special.mtu), ("mybr", 1400));
-        assert!(special.apart && !special.masquerade);
+        assert!(special.icc_disabled && !special.masquerade);
         assert_eq!(special.published_at, Some([127, 0, 0, 1].into()));
         assert_eq!(special.addr.to_string(), "10.1.0.9/24");
         assert_eq!(special.range.to_string(), "10.1.0.128/25");
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn invalid_bridge_options_are_named_in_the_error() {
         for (bad, word) in [
             (bridge("172.20.0.1/16", "", "", &[]), "172.20.0.0/16"),
             (bridge("fd00::/64", "", "", &[]), "IPv4"),
-            (bridge("10.0.0.0/31", "", "", &[]), "room"),
+            (bridge("10.0.0.0/31", "", "", &[]), "prefix length"),
             (bridge("10.0.0.0/24", "10.0.1.1", "", &[]), "10.0.1.1"),
             (bridge("10.0.0.0/24", "", "10.1.0.0/25", &[]), "ip-range"),
             (
                 bridge("10.0.0.0/24", "", "", &[(option::MTU, "x")]),
-                "packet",
+                "invalid MTU",
             ),
             (
                 bridge("10.0.0.0/24", "", "", &[(option::ICC, "no")]),
@@ -341,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_free_subnet_is_in_nobodys_way() {
+    fn a_free_subnet_overlaps_no_other() {
         let nets = |texts: &[&str]| -> Vec<IpNet> {
             texts.iter().map(|text| text.parse().unwrap()).collect()
         };

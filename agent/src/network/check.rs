@@ -1,7 +1,8 @@
-//! Checks of this node's networks: all the time in the background, and when somebody asks.
+//! Network diagnostics of this node, run in the background and for `swarm net check`.
 //!
-//! Probes say how the other nodes are reached ([`super::mesh`]). The [`audit`] compares the kernel with the tables. A
-//! [`trial`] follows one connection. What they find is a [`Hop`] each.
+//! Probes measure the paths to other nodes ([`super::mesh`]). The [`audit`] compares kernel state
+//! with the endpoint tables. A [`trial`] tests one connection between two tasks. Each result is a
+//! [`swarm_proto::v1::Hop`].
 
 mod audit;
 pub(super) mod findings;
@@ -19,11 +20,11 @@ use super::inner::Inner;
 use super::{NetworkError, failed_to, policy};
 use crate::timing::{AUDIT_INTERVAL, PROBE_INTERVAL};
 
-/// An audit is followed by a pause of so many times the processor time that it took.
+/// The pause after an audit, as a multiple of the CPU time that the audit took.
 const AUDIT_REST: u32 = 100;
-/// Of one request.
+/// Maximum number of test connections in one request.
 const TRIALS_MAX: usize = 64;
-/// Rounds of probes for somebody who waits: enough to find a path broken, or its MTU.
+/// Maximum probe rounds of an on-demand check: enough to detect a broken path or find its MTU.
 const ROUNDS_MAX: usize = 5;
 
 /// Runs the checks until cancelled.
@@ -31,7 +32,7 @@ pub(super) async fn run(inner: Arc<Inner>, cancel: CancellationToken) {
     let inner = &inner;
     tokio::join!(
         repeat(inner, &cancel, || async {
-            inner.settle().await.map(|()| PROBE_INTERVAL)
+            inner.await_handshakes().await.map(|()| PROBE_INTERVAL)
         }),
         repeat(inner, &cancel, || async {
             probe(inner, false).await.map(|_| PROBE_INTERVAL)
@@ -44,7 +45,8 @@ pub(super) async fn run(inner: Arc<Inner>, cancel: CancellationToken) {
     );
 }
 
-/// `step` says when it is to begin again. It is never left in the middle.
+/// Runs `step` repeatedly; it returns the interval until its next run. Cancellation never
+/// interrupts a running step.
 async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
     inner: &Inner,
     cancel: &CancellationToken,
@@ -67,14 +69,14 @@ async fn repeat<F: Future<Output = Result<Duration, NetworkError>>>(
             step().await
         };
         next += pause
-            .inspect_err(|error| tracing::warn!(%error, "a check of the networks"))
+            .inspect_err(|error| tracing::warn!(%error, "network check failed"))
             .unwrap_or(AUDIT_INTERVAL);
     }
 }
 
-/// One round. True if more are needed to say how some path is.
-async fn probe(inner: &Arc<Inner>, hurry: bool) -> Result<bool, NetworkError> {
-    let _turn = inner.probing.lock().await;
+/// Runs one probe round. Returns true if some path needs more rounds for a result.
+async fn probe(inner: &Arc<Inner>, probe_now: bool) -> Result<bool, NetworkError> {
+    let _guard = inner.probing.lock().await;
     let Some(underlay) = *inner.underlay.lock() else {
         return Ok(false);
     };
@@ -84,7 +86,7 @@ async fn probe(inner: &Arc<Inner>, hurry: bool) -> Result<bool, NetworkError> {
             inner
                 .meshes
                 .lock()
-                .begin_round(underlay, hurry)
+                .begin_round(underlay, probe_now)
                 .map_err(failed())
         })
         .await?;
@@ -94,7 +96,7 @@ async fn probe(inner: &Arc<Inner>, hurry: bool) -> Result<bool, NetworkError> {
             .map(|round| inner.blocking(move |_| round.run().map_err(failed()))),
     )
     .await?;
-    let in_doubt = inner.blocking(move |inner| {
+    let undecided = inner.blocking(move |inner| {
         let mut meshes = inner.meshes.lock();
         rounds.into_iter().for_each(|round| meshes.end_round(round));
         inner.findings.lock().set_paths(meshes.hops(underlay));
@@ -104,15 +106,15 @@ async fn probe(inner: &Arc<Inner>, hurry: bool) -> Result<bool, NetworkError> {
                 reach.stale.insert(network);
             }
         }
-        Ok(meshes.is_in_doubt())
+        Ok(meshes.is_undecided())
     });
-    let in_doubt = in_doubt.await?;
-    // The other loop tries again, and tells of it.
+    let undecided = undecided.await?;
+    // The loop that runs `Inner::await_handshakes` retries and logs a failure.
     let _ = inner.apply_stale().await;
-    Ok(in_doubt)
+    Ok(undecided)
 }
 
-/// Returns the processor time that it took.
+/// Runs one audit and returns the CPU time it took.
 async fn audit(inner: &Arc<Inner>) -> Result<Duration, NetworkError> {
     let audited = inner.blocking(|inner| {
         let spent = || {
@@ -125,20 +127,20 @@ async fn audit(inner: &Arc<Inner>) -> Result<Duration, NetworkError> {
     });
     let (mut found, cost) = audited.await?;
     let log = format!(
-        "if it happens again: see {}, and look for what stops that process",
+        "if it happens again: see {}, and find out what stalls or kills that process",
         inner.config.run_dir.join("names.log").display()
     );
-    let is_silent = !inner.names.answers().await;
-    if is_silent {
+    let is_unresponsive = !inner.dns.is_responsive().await;
+    if is_unresponsive {
         found.push(HopKind::Name.broken(
-            "the name server (`swarmd names`) does not answer",
-            "wait some seconds: swarmd starts another one",
+            "the DNS server (`swarmd names`) does not respond",
+            "wait a few seconds: swarmd restarts it",
         ));
     }
     let mut findings = inner.findings.lock();
-    if findings.name_server_is_silent() && !is_silent {
+    if findings.dns_is_unresponsive() && !is_unresponsive {
         found.push(HopKind::Name.mended(
-            "the name server (`swarmd names`) did not answer for some seconds",
+            "the DNS server (`swarmd names`) was unresponsive for a few seconds",
             log,
         ));
     }
@@ -153,7 +155,7 @@ pub(super) async fn now(
 ) -> Result<CheckNodeResponse, NetworkError> {
     if trials.len() > TRIALS_MAX {
         return Err(NetworkError::Invalid(format!(
-            "more than {TRIALS_MAX} connections to try"
+            "a check can test at most {TRIALS_MAX} connections"
         )));
     }
     let probed = async {
@@ -176,10 +178,10 @@ pub(super) async fn now(
     })
 }
 
-/// See [`super::Dataplane::denials`]. The most frequent first.
+/// See [`super::Dataplane::denials`]. Sorted by descending count.
 pub(super) fn denials(inner: &Inner) -> Result<Vec<Denial>, NetworkError> {
-    /// A scan of ports makes thousands.
-    const TOLD_MAX: usize = 256;
+    /// Limits the report, because a port scan causes thousands of denials.
+    const REPORTED_MAX: usize = 256;
     let mut all = Vec::new();
     for slot in inner.all_sandboxes() {
         let Some(live) = &*slot.lock() else { continue };
@@ -193,12 +195,12 @@ pub(super) fn denials(inner: &Inner) -> Result<Vec<Denial>, NetworkError> {
             for own in live.plan.addrs(network) {
                 all.extend(
                     policy::denials(&live.netns.nft, &view, own.addr())
-                        .map_err(failed_to("read what a policy has refused"))?,
+                        .map_err(failed_to("read the network policy's denial counters"))?,
                 );
             }
         }
     }
     let mut all = Denial::sum(all);
-    all.truncate(TOLD_MAX);
+    all.truncate(REPORTED_MAX);
     Ok(all)
 }

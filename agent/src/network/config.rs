@@ -1,4 +1,4 @@
-//! What the real dataplane is told when it is made.
+//! Configuration of the kernel data plane.
 
 use std::path::PathBuf;
 
@@ -7,23 +7,24 @@ use ipnet::Ipv4Net;
 /// Settings of [`super::kernel::KernelDataplane`].
 #[derive(Clone, Debug)]
 pub struct DataplaneConfig {
-    /// Namespace files and the name server's socket live below it; not kept across a reboot.
+    /// Directory for namespace files and the DNS server's socket; not preserved across a reboot.
     pub run_dir: PathBuf,
-    /// Subnets for the gateway bridge, in order of preference: the first that no route of the host overlaps.
-    /// Of IPv4, as all that makes the host forward for containers and hold their ports.
+    /// Candidate subnets for the gateway bridge; the first that overlaps no host route is used.
+    /// IPv4 only, like the host's forwarding settings and port reservations.
     pub gateway_pools: Vec<Ipv4Net>,
-    /// This binary (or one like it), run for the name server and for WireGuard: it must call [`super::reexec`].
-    pub names_exe: PathBuf,
-    /// The host's name servers.
+    /// The executable of the DNS and WireGuard helpers. It must call [`super::reexec`].
+    pub helper_exe: PathBuf,
+    /// Path of the host's resolv.conf.
     pub resolv_conf: PathBuf,
-    /// Namespace file that counts as the host's; `None` = the one this process runs in.
+    /// The network namespace to treat as the host's; `None` = that of this process.
     pub host_netns: Option<PathBuf>,
 }
 
 impl DataplaneConfig {
-    /// The defaults of a node: 172.18.0.0/16 and its neighbours for the gateway bridge.
+    /// Returns the default settings, with Docker's pools (from 172.18.0.0/16) for the gateway
+    /// bridge.
     #[must_use]
-    pub fn new(run_dir: PathBuf, names_exe: PathBuf) -> Self {
+    pub fn new(run_dir: PathBuf, helper_exe: PathBuf) -> Self {
         let mut gateway_pools: Vec<Ipv4Net> = (18..32)
             .map(|n| Ipv4Net::new_assert([172, n, 0, 0].into(), 16))
             .collect();
@@ -32,7 +33,7 @@ impl DataplaneConfig {
         Self {
             run_dir,
             gateway_pools,
-            names_exe,
+            helper_exe,
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             host_netns: None,
         }

@@ -1,4 +1,4 @@
-//! What others are told of a sandbox: its container, and the name server.
+//! Describes a live sandbox for the container runtime and for the DNS server.
 
 use std::net::IpAddr;
 
@@ -10,10 +10,10 @@ use swarm_proto::v1::PortConfig;
 use super::bridges::DEFAULT;
 use super::gateway::{Gateway, gateway_id};
 use super::inner::Inner;
-use super::names::upstream::HostFile;
-use super::names::wire::{NetworkNames, SandboxNames, TaskNames};
+use super::dns::upstream::ResolvConfCache;
+use super::dns::wire::{NetworkRecords, SandboxDns, TaskRecord};
 use super::overlay::{mac_of, mac_text, short};
-use super::sandbox::{LiveSandbox, is_persons, label};
+use super::sandbox::{LiveSandbox, is_standalone, label};
 use super::{Endpoint, Sandbox};
 
 impl Inner {
@@ -31,46 +31,46 @@ impl Inner {
             .collect();
         let gateway = self.gateway.lock();
         let gateway_id = gateway_id();
-        let way_out = gateway.way_out(&live.plan.bridges).unwrap_or(&gateway_id);
+        let egress_bridge = gateway.egress_bridge(&live.plan.bridges).unwrap_or(&gateway_id);
         Sandbox {
             netns: live.netns.path().to_owned(),
             endpoints: endpoints(live, &gateway),
             gateway_addr: live.gateway_addr,
-            host_addr: gateway.host_addr(way_out),
+            host_addr: gateway.host_addr(egress_bridge),
             host_ports,
-            resolver: HostFile::new(self.config.resolv_conf.clone())
+            resolver: ResolvConfCache::new(self.config.resolv_conf.clone())
                 .get()
                 .as_ref()
                 .clone(),
         }
     }
 
-    /// What the name server is to know of a sandbox.
-    pub(super) fn names_of(&self, live: &LiveSandbox) -> SandboxNames {
+    /// Returns the DNS server's configuration for a sandbox.
+    pub(super) fn sandbox_dns(&self, live: &LiveSandbox) -> SandboxDns {
         let spec = &live.plan.spec;
         let has_router = self.router_of(&live.plan).is_some();
         let gateway = self.gateway.lock();
-        let id = match is_persons(&spec.owner) {
+        let id = match is_standalone(&spec.owner) {
             true => docker_id(spec.owner.as_str()),
             false => spec.owner.to_string(),
         };
-        // On the default bridge nobody is found by name.
-        let networks = spec.attachments.iter().map(|place| &place.network_id);
+        // As in Docker, containers on the default bridge have no DNS records.
+        let networks = spec.attachments.iter().map(|attachment| &attachment.network_id);
         let networks = networks.filter(|network| network.as_str() != DEFAULT);
         let addrs = endpoints(live, &gateway).into_iter();
         let addrs = addrs.filter_map(|endpoint| endpoint.addr.parse::<IpNet>().ok());
         let mut own = vec![short(&id).to_owned(), spec.name.clone()];
-        if is_persons(&spec.owner) {
-            let aliases = spec.attachments.iter().flat_map(|place| &place.aliases);
+        if is_standalone(&spec.owner) {
+            let aliases = spec.attachments.iter().flat_map(|attachment| &attachment.aliases);
             own.extend(aliases.cloned());
         }
-        SandboxNames {
+        SandboxDns {
             id: label(&spec.owner),
             netns: live.netns.path().to_owned(),
             networks: networks.map(ToString::to_string).collect(),
             own,
             links: (spec.attachments.iter())
-                .flat_map(|place| place.links.iter().cloned())
+                .flat_map(|attachment| attachment.links.iter().cloned())
                 .collect(),
             addrs: addrs
                 .chain(live.plan.second.values().copied())
@@ -78,25 +78,25 @@ impl Inner {
                 .collect(),
             external: has_router
                 || live.gateway_addr.is_some()
-                || gateway.way_out(&live.plan.bridges).is_some(),
+                || gateway.egress_bridge(&live.plan.bridges).is_some(),
             nameservers: spec.nameservers.clone(),
             search: spec.search.clone(),
         }
     }
 
-    /// The names on a bridge that a person has made; `None` if it is gone.
-    pub(super) fn names_on(&self, bridge: &NetworkId) -> Option<NetworkNames> {
+    /// Returns the DNS records of a user-defined bridge; `None` if the bridge was removed.
+    pub(super) fn bridge_records(&self, bridge: &NetworkId) -> Option<NetworkRecords> {
         let gateway = self.gateway.lock();
         let bridge = gateway.bridges.get(bridge)?;
-        let containers = bridge.leases.iter().map(|(owner, lease)| TaskNames {
+        let containers = bridge.leases.iter().map(|(owner, lease)| TaskRecord {
             id: owner.to_string(),
             service: String::new(),
-            place: String::new(),
+            slot: String::new(),
             addr: IpAddr::V4(lease.addr),
             aliases: lease.names.clone(),
             ready: true,
         });
-        Some(NetworkNames {
+        Some(NetworkRecords {
             id: bridge.plan.id.to_string(),
             name: bridge.plan.name.clone(),
             services: Vec::new(),
@@ -105,15 +105,15 @@ impl Inner {
     }
 }
 
-/// A sandbox's places, in the order of its spec.
+/// Returns a sandbox's endpoints, in the order of its spec.
 fn endpoints(live: &LiveSandbox, gateway: &Gateway) -> Vec<Endpoint> {
     let owner = &live.plan.spec.owner;
-    let places = live
+    let attachments = live
         .plan
         .spec
         .attachments
         .iter()
-        .map(|place| &place.network_id);
+        .map(|attachment| &attachment.network_id);
     let endpoint = |network: &NetworkId| {
         let (addr, mac) = match gateway.lease(network, owner) {
             Some(lease) => {
@@ -134,5 +134,5 @@ fn endpoints(live: &LiveSandbox, gateway: &Gateway) -> Vec<Endpoint> {
             link: live.links.get(network)?.clone(),
         })
     };
-    places.filter_map(endpoint).collect()
+    attachments.filter_map(endpoint).collect()
 }

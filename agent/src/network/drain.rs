@@ -1,11 +1,12 @@
 //! Connection draining: ends the inbound TCP connections of a task without losing a request.
 //!
 //! 1. Before the stop signal, wait until no connection is in use, for at most the grace period.
-//! 2. A keep-alive client never closes its connection, and the application cannot close it safely either: a request
-//!    that crosses the FIN is lost. So after the grace period, hold back responses. Each active client then waits for a
-//!    response and sends nothing. When the application closes the connection, the kernel adds the FIN to the held
-//!    segment, and the client receives its response and the end of the connection together.
-//! 3. After the container has exited, keep the sandbox until the kernel has delivered what is left in its sockets.
+//! 2. A keep-alive client never closes its connection, and the application cannot close it safely
+//!    either: a request that crosses the FIN is lost. So after the grace period, hold back
+//!    responses. Each active client then waits for a response and sends nothing. When the
+//!    application closes the connection, the kernel adds the FIN to the held segment, and the
+//!    client receives its response and the end of the connection together.
+//! 3. After the container has exited, keep the sandbox until the kernel has flushed its sockets.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::host::family::Family;
 use super::host::netns::run_in;
 use super::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
-use super::host::sockets::{Connections, ends};
+use super::host::sockets::{Connections, watch_closed_sockets};
 use crate::owner::Owner;
 use crate::timing::{
     CALLER_IDLE, CLIENT_PAUSE, DRAIN_EXPLAINED, FLUSH_MAX, IDLE_LOOK, QUIET_MAX, RESPONSE_HOLD,
@@ -31,21 +32,22 @@ use crate::timing::{
 };
 
 const TABLE: &str = "swarm-drain";
-/// Name of its chain and of its set of ports.
+/// Name of the chain and of the port set in [`TABLE`].
 const HELD: &str = "held";
 
-/// The listening ports of the sandboxes that are being drained. The kernel forgets them when the container exits.
+/// The listening ports of the sandboxes that are being drained. The kernel forgets them when the
+/// container exits.
 #[derive(Debug, Default)]
 pub(super) struct Drains(Mutex<HashMap<Owner, BTreeSet<u16>>>);
 
 impl Drains {
-    /// Steps 1 and 2; see [`super::Dataplane::callers_gone`]. `netns` is the sandbox's.
+    /// Performs steps 1 and 2 in the sandbox at `netns`; see [`super::Dataplane::drain_sandbox`].
     pub(super) async fn drain(
         &self,
         owner: &Owner,
         netns: &Path,
         grace: Duration,
-        say: &(dyn Fn(usize) + Sync),
+        on_wait: &(dyn Fn(usize) + Sync),
     ) -> io::Result<()> {
         let netns = Namespace::open(netns)?;
         let connections = netns.run(Connections::list).await?;
@@ -54,13 +56,13 @@ impl Drains {
         if connections.in_use(&ports, CALLER_IDLE).is_empty() {
             return Ok(());
         }
-        match timeout(grace, until_unused(&netns, &ports, say)).await {
+        match timeout(grace, until_unused(&netns, &ports, on_wait)).await {
             Ok(unused) => unused,
             Err(_) => hold_responses(&netns, &ports).await,
         }
     }
 
-    /// Step 3, for at most [`FLUSH_MAX`]. Returns at once for a sandbox that was not drained.
+    /// Performs step 3, for at most [`FLUSH_MAX`]. Returns at once if the sandbox was not drained.
     pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
         let Some(ports) = self.0.lock().remove(owner) else {
             return Ok(());
@@ -87,7 +89,8 @@ impl Namespace {
         done.await.map_err(io::Error::other)?
     }
 
-    /// Polls the sockets while `pending` holds, for at most `limit`. The kernel has no event for their queues.
+    /// Polls the sockets while `pending` holds, for at most `limit`. The kernel has no event for
+    /// their queues.
     async fn wait(&self, limit: Duration, pending: impl Fn(Connections) -> bool) -> io::Result<()> {
         let poll = async {
             while pending(self.run(Connections::list).await?) {
@@ -102,23 +105,23 @@ impl Namespace {
 async fn until_unused(
     netns: &Namespace,
     ports: &BTreeSet<u16>,
-    say: &(dyn Fn(usize) + Sync),
+    on_wait: &(dyn Fn(usize) + Sync),
 ) -> io::Result<()> {
-    let ended = netns.run(ends).await?;
-    // SAFETY: the descriptor is owned by what is registered, and is the same until that is dropped.
+    let ended = netns.run(watch_closed_sockets).await?;
+    // SAFETY: the socket owns its descriptor, which stays the same until the socket is dropped.
     let ended = unsafe { AsyncFd::register_with_interest(ended, Interest::READABLE) }?;
     let begin = Instant::now();
-    let mut said = false;
+    let mut reported = false;
     loop {
-        // Looked at after listening has begun, so that no end is missed.
+        // List after subscribing, so that no close event is missed.
         let connections = netns.run(Connections::list).await?;
         let in_use = connections.in_use(ports, CALLER_IDLE);
         let Some(&until) = in_use.iter().min() else {
             return Ok(());
         };
-        if !said && begin.elapsed() >= DRAIN_EXPLAINED {
-            said = true;
-            say(in_use.len());
+        if !reported && begin.elapsed() >= DRAIN_EXPLAINED {
+            reported = true;
+            on_wait(in_use.len());
         }
         let explain = DRAIN_EXPLAINED.saturating_sub(begin.elapsed());
         tokio::select! {
@@ -126,15 +129,15 @@ async fn until_unused(
                 let mut ready = ready?;
                 let _ = ready.try_io(|socket| socket.get_ref().discard(&mut [0; 4096]));
             }
-            () = sleep(explain), if !said => {}
-            // Nobody tells that a connection is not used any more.
+            () = sleep(explain), if !reported => {}
+            // The kernel has no event for a connection becoming idle, so poll.
             () = sleep(until.max(IDLE_LOOK)) => {}
         }
     }
 }
 
-/// Returns when every active client waits for a held response, or after [`QUIET_MAX`]. The responses stay held for
-/// [`RESPONSE_HOLD`] from then on.
+/// Returns when every active client waits for a held response, or after [`QUIET_MAX`]. The
+/// responses stay held for [`RESPONSE_HOLD`] from then on.
 async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
     let hold = || {
         let [v4, v6] = Family::BOTH.map(|family| hold_rules(family, ports));
@@ -151,8 +154,9 @@ async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<
     hold().await
 }
 
-/// Drops the last segment of each write from `ports`, unless it carries a FIN. TCP keeps a segment that is dropped
-/// locally in its send queue and retries. The ports expire in the kernel, so a crash of the agent holds nothing for long.
+/// Drops the last segment of each write from `ports`, unless it carries a FIN. TCP keeps a segment
+/// that is dropped locally in its send queue and retries. The ports expire in the kernel, so a
+/// crash of the agent holds nothing for long.
 fn hold_rules(family: Family, ports: &BTreeSet<u16>) -> Batch {
     let mut batch = Batch::of(family, TABLE);
     batch.replace_table();

@@ -1,6 +1,6 @@
-//! A data plane that only remembers: the tables it was told and the sandboxes that would be there.
+//! An in-memory data plane for tests, which records networks, sandboxes and calls.
 //!
-//! Like the kernel's state, its sandboxes outlive the agent; like memory, its tables do not.
+//! As with the real one, sandboxes survive a restart of the agent and endpoint tables do not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,26 +17,26 @@ use super::{Dataplane, Endpoint, NetworkError, NetworkView, Sandbox, SandboxSpec
 use crate::owner::Owner;
 use crate::runtime::fake::Fuse;
 
-/// What the fake remembers, and how it is to behave.
+/// The recorded state of the fake, and the faults it injects.
 #[derive(Clone, Debug, Default)]
 pub struct FakeDataplaneState {
-    /// "ensure <ID>", "remove <ID>", in order.
+    /// The call log, with entries such as "ensure <ID>" and "remove <ID>".
     pub calls: Vec<String>,
-    /// Tables as told since the last reconcile.
+    /// The networks set since the last `reconcile`.
     pub networks: BTreeMap<NetworkId, NetworkView>,
-    /// Sandboxes that would be there, by ID.
+    /// The existing sandboxes, by owner ID.
     pub sandboxes: BTreeMap<String, SandboxSpec>,
-    /// Bridges that would be there, as `ensure_bridge` has returned them.
+    /// The existing bridges, as returned by `ensure_bridge`.
     pub bridges: BTreeMap<NetworkId, BridgeNetwork>,
-    /// Where VXLAN packets leave from.
+    /// The source address and UDP port of VXLAN packets.
     pub underlay: Option<(IpAddr, u16)>,
-    /// `set_network` of these fails.
+    /// Networks for which `set_network` fails.
     pub broken_networks: BTreeSet<NetworkId>,
-    /// For so long clients use what names gave before a network's newest table.
-    pub remembered: Duration,
-    /// `teardown` fails, and removes nothing.
+    /// The DNS cache lifetime that `set_network` returns.
+    pub cache_lifetime: Duration,
+    /// Makes `teardown` fail without removing anything.
     pub broken_teardown: bool,
-    /// `ensure_sandbox` answers that this port is taken.
+    /// Makes `ensure_sandbox` fail because this port is in use.
     pub port_taken: Option<u32>,
     /// Every address that two sandboxes held at once.
     pub conflicts: Vec<String>,
@@ -44,7 +44,7 @@ pub struct FakeDataplaneState {
     pub denials: Vec<Denial>,
 }
 
-/// The fake.
+/// A [`Dataplane`] that does not touch the kernel.
 #[derive(Debug, Default)]
 pub struct FakeDataplane {
     state: watch::Sender<FakeDataplaneState>,
@@ -52,7 +52,7 @@ pub struct FakeDataplane {
 }
 
 impl FakeDataplane {
-    /// A fake that shares its fuse with others.
+    /// Creates a fake that shares its crash injection with other fakes.
     #[must_use]
     pub fn new(fuse: Arc<Fuse>) -> Arc<Self> {
         Arc::new(Self {
@@ -61,26 +61,26 @@ impl FakeDataplane {
         })
     }
 
-    /// What it remembers now.
+    /// Returns a copy of the state.
     #[must_use]
     pub fn state(&self) -> FakeDataplaneState {
         self.state.borrow().clone()
     }
 
-    /// Looks at it, where a copy would cost.
+    /// Reads the state without copying it.
     pub fn look<T>(&self, look: impl FnOnce(&FakeDataplaneState) -> T) -> T {
         look(&self.state.borrow())
     }
 
-    /// Changes what it remembers or how it behaves.
+    /// Modifies the state or the injected faults.
     pub fn change(&self, change: impl FnOnce(&mut FakeDataplaneState)) {
         self.state.send_modify(change);
     }
 
-    /// Returns once this is true of it.
+    /// Waits until the state satisfies the predicate.
     pub async fn wait_for(&self, fact: impl FnMut(&FakeDataplaneState) -> bool) {
         let mut state = self.state.subscribe();
-        // The sender is ours: it cannot be gone.
+        // Cannot fail: `self` owns the sender.
         let _ = state.wait_for(fact).await;
     }
 
@@ -90,11 +90,11 @@ impl FakeDataplane {
     }
 }
 
-fn is_own(spec: &SandboxSpec) -> bool {
+fn is_standalone(spec: &SandboxSpec) -> bool {
     matches!(spec.owner, Owner::Container(_))
 }
 
-/// An address of the pool, with its prefix length.
+/// Returns the address at offset `number` in the pool, and the prefix length.
 fn numbered(pool: &IpamPool, number: u32) -> Option<(Ipv4Addr, u8)> {
     let subnet: Ipv4Net = pool.subnet.parse().ok()?;
     let first = u32::from(subnet.network());
@@ -102,32 +102,32 @@ fn numbered(pool: &IpamPool, number: u32) -> Option<(Ipv4Addr, u8)> {
 }
 
 impl FakeDataplaneState {
-    /// Gives a sandbox addresses on its bridges and ports on the host, where it asks for any.
-    fn place(&self, spec: &mut SandboxSpec) -> Vec<Endpoint> {
+    /// Allocates the bridge addresses and host ports that `spec` leaves unset.
+    fn allocate(&self, spec: &mut SandboxSpec) -> Vec<Endpoint> {
         let mut endpoints = Vec::new();
-        for (number, place) in spec.attachments.iter_mut().enumerate() {
-            let pool = self.bridges.get(&place.network_id);
+        for (number, attachment) in spec.attachments.iter_mut().enumerate() {
+            let pool = self.bridges.get(&attachment.network_id);
             let pool = pool.and_then(|bridge| bridge.pool.as_ref());
             if let Some(pool) = pool
-                && place.addr.is_empty()
+                && attachment.addr.is_empty()
             {
                 let others = self.sandboxes.values();
                 let taken: Vec<_> = others
                     .filter(|other| other.owner != spec.owner)
                     .flat_map(|other| &other.attachments)
-                    .map(|place| &place.addr)
+                    .map(|attachment| &attachment.addr)
                     .collect();
                 let mut free = (2..65000).filter_map(|number| numbered(pool, number));
                 let free = free.find_map(|(addr, prefix)| {
                     let addr = format!("{addr}/{prefix}");
                     (!taken.contains(&&addr)).then_some(addr)
                 });
-                place.addr = free.unwrap_or_default();
+                attachment.addr = free.unwrap_or_default();
             }
             endpoints.push(Endpoint {
-                network_id: place.network_id.clone(),
-                addr: place.addr.clone(),
-                mac: match place.mac.as_str() {
+                network_id: attachment.network_id.clone(),
+                addr: attachment.addr.clone(),
+                mac: match attachment.mac.as_str() {
                     "" => format!("02:42:00:00:00:{number:02x}"),
                     mac => mac.to_owned(),
                 },
@@ -155,13 +155,13 @@ impl Dataplane for FakeDataplane {
         self.change(|state| {
             state.networks.clear();
             state.sandboxes.retain(|_, there| {
-                is_own(there) || sandboxes.iter().any(|spec| spec.owner == there.owner)
+                is_standalone(there) || sandboxes.iter().any(|spec| spec.owner == there.owner)
             });
         });
         Ok(())
     }
 
-    async fn reconcile_own(
+    async fn reconcile_standalone(
         &self,
         bridges: Vec<BridgeNetwork>,
         sandboxes: Vec<SandboxSpec>,
@@ -169,7 +169,7 @@ impl Dataplane for FakeDataplane {
         self.begin("reconcile own".to_owned()).await;
         self.change(|state| {
             state.sandboxes.retain(|_, there| {
-                !is_own(there) || sandboxes.iter().any(|spec| spec.owner == there.owner)
+                !is_standalone(there) || sandboxes.iter().any(|spec| spec.owner == there.owner)
             });
             let bridges = bridges.into_iter();
             state.bridges = bridges
@@ -208,8 +208,8 @@ impl Dataplane for FakeDataplane {
     async fn remove_bridge(&self, id: &NetworkId) -> Result<(), NetworkError> {
         self.begin(format!("remove bridge {id}")).await;
         self.look(|state| {
-            let mut places = state.sandboxes.values().flat_map(|spec| &spec.attachments);
-            match places.any(|place| place.network_id == *id) {
+            let mut attachments = state.sandboxes.values().flat_map(|spec| &spec.attachments);
+            match attachments.any(|attachment| attachment.network_id == *id) {
                 true => Err(NetworkError::InUse(id.to_string())),
                 false => Ok(()),
             }
@@ -243,7 +243,7 @@ impl Dataplane for FakeDataplane {
             state.networks.insert(id, view);
         });
         self.fuse.point().await;
-        Ok(self.look(|state| state.remembered))
+        Ok(self.look(|state| state.cache_lifetime))
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
@@ -276,7 +276,7 @@ impl Dataplane for FakeDataplane {
             Ok(())
         })?;
         let mut spec = spec.clone();
-        let endpoints = self.look(|state| state.place(&mut spec));
+        let endpoints = self.look(|state| state.allocate(&mut spec));
         self.change(|state| {
             for other in state.sandboxes.values() {
                 for attachment in &spec.attachments {
@@ -298,7 +298,7 @@ impl Dataplane for FakeDataplane {
         })
     }
 
-    async fn callers_gone(&self, owner: &Owner, _: Duration, _: &(dyn Fn(usize) + Sync)) {
+    async fn drain_sandbox(&self, owner: &Owner, _: Duration, _: &(dyn Fn(usize) + Sync)) {
         self.begin(format!("drain {owner}")).await;
     }
 
@@ -320,7 +320,7 @@ impl Dataplane for FakeDataplane {
             });
         }
         self.change(|state| {
-            state.sandboxes.retain(|_, spec| is_own(spec));
+            state.sandboxes.retain(|_, spec| is_standalone(spec));
             state.networks.clear();
         });
         Ok(())

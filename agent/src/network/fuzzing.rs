@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: DNS packets, netlink answers, the name server's frames.
+//! Fuzzing entry points for DNS packets, netlink replies and the DNS helper's control protocol.
 //!
-//! Each function takes what somebody else may send and panics when a rule is broken;
-//! `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is violated; `seeds` provides
+//! valid inputs. Compiled only with the `fuzzing` feature.
 
 use std::net::IpAddr;
 
@@ -11,32 +11,32 @@ use hickory_proto::rr::{Name, RecordType};
 
 use super::host::netlink::{self, Request};
 use super::host::{firewall, nft, route};
-use super::names::answer::{self, Outcome, Table};
-use super::names::resolvconf::ResolvConf;
-use super::names::wire::{self, NetworkNames, Reply, SandboxNames, ServiceNames, TaskNames};
-use super::names::{client, upstream, wire::Request as Frame};
+use super::dns::answer::{self, Outcome, Table};
+use super::dns::resolvconf::ResolvConf;
+use super::dns::wire::{self, NetworkRecords, Reply, SandboxDns, ServiceRecord, TaskRecord};
+use super::dns::{client, upstream, wire::Request as Frame};
 use super::{NetworkView, SandboxSpec, lb, overlay, sandbox};
 use crate::owner::Owner;
 
-fn network() -> NetworkNames {
-    let task = |n: u8, ready| TaskNames {
+fn network() -> NetworkRecords {
+    let task = |n: u8, ready| TaskRecord {
         id: format!("task{n}"),
         service: "s1".into(),
-        place: n.to_string(),
+        slot: n.to_string(),
         addr: IpAddr::from([10, 0, 1, 10 + n]),
         aliases: vec!["db".into()],
         ready,
     };
-    NetworkNames {
+    NetworkRecords {
         id: "n1".into(),
         name: "back".into(),
         services: vec![
-            ServiceNames {
+            ServiceRecord {
                 id: "s1".into(),
                 names: vec!["Web".into(), "www".into()],
                 vip: None,
             },
-            ServiceNames {
+            ServiceRecord {
                 id: "s2".into(),
                 names: vec!["vip".into()],
                 vip: Some(IpAddr::from([10, 0, 1, 2])),
@@ -46,8 +46,8 @@ fn network() -> NetworkNames {
     }
 }
 
-fn box_names() -> SandboxNames {
-    SandboxNames {
+fn sandbox_dns() -> SandboxDns {
+    SandboxDns {
         id: "t".into(),
         netns: "/x".into(),
         links: vec![("db".into(), "web".into())],
@@ -60,13 +60,13 @@ fn box_names() -> SandboxNames {
     }
 }
 
-/// A packet from a container: never answered in more bytes than it can take, never if it is
-/// itself an answer, and always under its own number.
+/// Fuzzes a container's DNS query. The response must fit the client's size limit and carry the
+/// query's ID, and a packet that is itself a response must be ignored.
 pub fn dns_query(data: &[u8]) {
     thread_local!(static TABLE: Table = Table::build(&network()));
     let limit = answer::udp_limit(data);
     assert!((512..=4096).contains(&limit));
-    let outcome = TABLE.with(|table| answer::decide(data, &box_names(), [table], data.len()));
+    let outcome = TABLE.with(|table| answer::decide(data, &sandbox_dns(), [table], data.len()));
     let is_answer = data.get(2).is_some_and(|flags| flags & 0x80 != 0);
     match outcome {
         Outcome::Answer(message) => {
@@ -89,14 +89,14 @@ pub fn dns_query(data: &[u8]) {
     }
 }
 
-/// What another name server answers to a question about example.com: it reaches the asker only
-/// under the asker's number and with the asker's question. Also a resolv.conf.
+/// Fuzzes an upstream DNS response to a query for example.com. The client may receive it only
+/// with the client's own ID and question. Also parses the input as a resolv.conf.
 pub fn dns_answer(data: &[u8]) {
     if let Ok(text) = std::str::from_utf8(data) {
         assert!(ResolvConf::parse(text).servers().len() <= 3);
     }
     let packet = question("example.com.", RecordType::A);
-    let query = Message::from_vec(&packet).expect("our own question");
+    let query = Message::from_vec(&packet).expect("the fixed query is valid");
     let Some(id) = data.first_chunk::<2>() else {
         return;
     };
@@ -115,11 +115,10 @@ fn question(name: &str, kind: RecordType) -> Vec<u8> {
     let mut query = Message::query();
     query.metadata.id = 0x4242;
     query.add_query(Query::query(Name::from_ascii(name).expect("a name"), kind));
-    query.to_vec().expect("our own question")
+    query.to_vec().expect("the fixed query is valid")
 }
 
-/// A datagram of the kernel, read as every kind of answer. Whatever it says, no parser reads past
-/// the end or for ever.
+/// Fuzzes every netlink parser with one datagram. No parser may read out of bounds or loop forever.
 pub fn netlink_reply(data: &[u8]) {
     let mut messages = 0;
     for reply in netlink::replies(data) {
@@ -144,7 +143,7 @@ pub fn netlink_reply(data: &[u8]) {
             firewall::parse_chain(payload),
             firewall::parse_rule(payload),
         );
-        // Attributes written again are read the same.
+        // Attributes must survive an encode and decode round trip.
         let all: Vec<(u16, &[u8])> = netlink::attributes(payload).collect();
         let mut again = Request::default();
         again.message(1, 0, &[]);
@@ -158,20 +157,20 @@ pub fn netlink_reply(data: &[u8]) {
     assert!(messages * 16 <= data.len());
 }
 
-/// What the dataplane makes of a sandbox before it touches the kernel.
+/// Validates a sandbox spec without touching the kernel.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the spec is invalid.
 pub fn sandbox(spec: &SandboxSpec) -> Result<(), String> {
     sandbox::SandboxPlan::parse(spec, |_| false)
         .map(drop)
         .map_err(|error| error.to_string())
 }
 
-/// What the dataplane makes of networks before it touches the kernel.
+/// Validates networks and plans their forwarding, balancing and DNS without touching the kernel.
 ///
 /// # Errors
-/// What is wrong with one of them.
+/// Fails if a network is invalid.
 pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(), String> {
     let underlay = overlay::Underlay {
         link: 2,
@@ -187,14 +186,14 @@ pub fn views<'a>(views: impl IntoIterator<Item = &'a NetworkView>) -> Result<(),
         let rows = view.endpoints.values().map(|row| &**row);
         let forwarding = overlay::Forwarding::plan(rows, underlay.addr);
         assert!(forwarding.changes(&forwarding).is_empty());
-        let _ = Table::build(&client::names_of(view));
-        overlay::Shape::parse(view, underlay).map_err(|error| error.to_string())?;
+        let _ = Table::build(&client::network_records(view));
+        overlay::OverlayConfig::parse(view, underlay).map_err(|error| error.to_string())?;
     }
     Ok(())
 }
 
-/// Frames between agent and name server: what is read is written back to the same message, and
-/// reading ends.
+/// Fuzzes the frames between the agent and the DNS server. Decoding must terminate, and each
+/// message must survive a round trip.
 pub fn names_frame(data: &[u8]) {
     let mut from = data;
     while let Some(Ok(Some(frame))) = wire::receive::<Frame>(&mut from).now_or_never() {
@@ -215,14 +214,14 @@ where
 {
     let bytes = frame(message);
     let read = wire::receive::<T>(&mut bytes.as_slice()).now_or_never();
-    let read = read.expect("memory does not wait").expect("just written");
+    let read = read.expect("in-memory I/O is always ready").expect("just written");
     assert_eq!(read.as_ref(), Some(message));
 }
 
 fn frame<T: serde::Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     let sent = wire::send(&mut bytes, message).now_or_never();
-    sent.expect("memory does not wait").expect("it is small");
+    sent.expect("in-memory I/O is always ready").expect("it is small");
     bytes
 }
 
@@ -233,10 +232,10 @@ pub mod seeds {
 
     use super::*;
 
-    /// For [`super::dns_query`].
+    /// Returns seeds for [`super::dns_query`].
     #[must_use]
     pub fn dns_query() -> Vec<Vec<u8>> {
-        let mut edns = Message::from_vec(&question("web.", RecordType::A)).expect("our own");
+        let mut edns = Message::from_vec(&question("web.", RecordType::A)).expect("the seed is valid");
         edns.set_edns(Edns::new());
         vec![
             question("web.", RecordType::A),
@@ -244,28 +243,28 @@ pub mod seeds {
             question("vip.", RecordType::AAAA),
             question("example.com.", RecordType::MX),
             question("11.1.0.10.in-addr.arpa.", RecordType::PTR),
-            edns.to_vec().expect("our own"),
+            edns.to_vec().expect("the seed is valid"),
         ]
     }
 
-    /// For [`super::dns_answer`].
+    /// Returns seeds for [`super::dns_answer`].
     #[must_use]
     pub fn dns_answer() -> Vec<Vec<u8>> {
-        let query = Message::from_vec(&question("example.com.", RecordType::A)).expect("our own");
+        let query = Message::from_vec(&question("example.com.", RecordType::A)).expect("the seed is valid");
         let mut answer = answer::respond(&query, ResponseCode::NoError);
         let name = Name::from_ascii("example.com.").expect("a name");
         let addr = RData::from(IpAddr::from([192, 0, 2, 1]));
         answer.add_answer(Record::from_rdata(name, 60, addr));
         vec![
-            answer.to_vec().expect("our own"),
+            answer.to_vec().expect("the seed is valid"),
             answer::respond(&query, ResponseCode::NXDomain)
                 .to_vec()
-                .expect("our own"),
+                .expect("the seed is valid"),
             b"search a\nnameserver 192.0.2.1\nnameserver ::1\n".to_vec(),
         ]
     }
 
-    /// For [`super::netlink_reply`].
+    /// Returns seeds for [`super::netlink_reply`].
     #[must_use]
     pub fn netlink_reply() -> Vec<Vec<u8>> {
         let mut link = Request::default();
@@ -283,8 +282,8 @@ pub mod seeds {
         let mut addr = Request::default();
         addr.message(20, 0, &[2, 24, 0, 0, 1, 0, 0, 0])
             .attr(libc::IFA_LOCAL, &[10, 0, 0, 1]);
-        let mut way = Request::default();
-        way.message(24, 0, &[2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
+        let mut route_message = Request::default();
+        route_message.message(24, 0, &[2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
             .attr(libc::RTA_DST, &[10, 0, 0, 0])
             .u32(libc::RTA_OIF, 3);
         let mut neighbour = Request::default();
@@ -317,15 +316,15 @@ pub mod seeds {
                     });
             });
         }
-        let mut refusal = Request::default();
-        refusal.message(2, 0, &[0; 20]).text(1, "no such thing");
-        [link, addr, way, neighbour, elements, tracked, refusal]
+        let mut error_reply = Request::default();
+        error_reply.message(2, 0, &[0; 20]).text(1, "no such thing");
+        [link, addr, route_message, neighbour, elements, tracked, error_reply]
             .iter()
             .map(|request| request.bytes().to_vec())
             .collect()
     }
 
-    /// For [`super::names_frame`].
+    /// Returns seeds for [`super::names_frame`].
     #[must_use]
     pub fn names_frame() -> Vec<Vec<u8>> {
         let retain = Frame::Retain {
@@ -335,8 +334,8 @@ pub mod seeds {
         vec![
             frame(&Frame::Hello(1)),
             frame(&retain),
-            frame(&Frame::Sandbox(box_names())),
-            frame(&Frame::Network(NetworkNames {
+            frame(&Frame::Sandbox(sandbox_dns())),
+            frame(&Frame::Network(NetworkRecords {
                 tasks: Vec::new(),
                 ..network()
             })),

@@ -1,9 +1,9 @@
-//! The host's network namespace, as this process holds it.
+//! Low-level access to kernel networking: netlink, nftables, namespaces, sockets and sysctls.
 
 pub mod changes;
 pub(crate) mod family;
 pub(crate) mod firewall;
-pub(crate) mod legacy;
+pub(crate) mod iptables_legacy;
 pub(crate) mod netlink;
 pub(crate) mod netns;
 pub(crate) mod nft;
@@ -21,19 +21,19 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use nft::Nft;
 use route::Route;
 
-/// The host's namespace.
+/// Handles to the host's network namespace.
 #[derive(Debug)]
 pub struct Host {
-    /// `None`: where this process is.
+    /// The namespace file; `None` = the namespace of this process.
     pub netns: Option<File>,
-    /// Its links.
+    /// The rtnetlink socket.
     pub route: Route,
-    /// Its packet rules.
+    /// The nftables socket.
     pub nft: Nft,
 }
 
 impl Host {
-    /// Opens its sockets.
+    /// Opens netlink sockets in the namespace.
     pub fn open(netns: Option<File>) -> io::Result<Self> {
         let (route, nft) = netns::run_in(netns.as_ref().map(AsFd::as_fd), || {
             Ok((Route::open()?, Nft::open()?))
@@ -41,12 +41,12 @@ impl Host {
         Ok(Self { netns, route, nft })
     }
 
-    /// Its descriptor.
+    /// Returns the namespace's descriptor; `None` = the namespace of this process.
     pub fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.netns.as_ref().map(AsFd::as_fd)
     }
 
-    /// Its descriptor, for placing links in it.
+    /// Returns an owned descriptor of the namespace, for creating interfaces in it.
     pub fn descriptor(&self) -> io::Result<OwnedFd> {
         match &self.netns {
             Some(netns) => Ok(netns.try_clone()?.into()),
@@ -54,7 +54,7 @@ impl Host {
         }
     }
 
-    /// Runs `inside` in it.
+    /// Runs `inside` in the host's namespace.
     pub fn run<T: Send>(&self, inside: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         netns::run_in(self.fd(), inside)
     }

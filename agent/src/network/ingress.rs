@@ -1,8 +1,10 @@
-//! Published ports that lead to tasks on any node, and what lets a task see who calls.
+//! The ingress routing mesh: published ports that reach tasks on any node and keep the client's
+//! source address.
 //!
-//! Every node and every published task has an address on the ingress network. A node sends what arrives at a published
-//! port there, with the caller's address as it came ([`node`]). The task's answer must take the same way back, for only
-//! that node can translate it; the way is known from the Ethernet address of whoever passed the packet on ([`sandbox`]).
+//! Every node and every published task has an address on the ingress network. A node DNATs traffic
+//! for a published port to a task, without SNAT ([`node`]). The response must return through the
+//! same node, because only that node can reverse the DNAT. The task identifies that node by the
+//! source MAC address of the request ([`sandbox`]).
 
 pub(super) mod node;
 pub(super) mod sandbox;
@@ -16,47 +18,47 @@ use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol};
 
 use super::NetworkView;
 
-/// The link into the ingress network, of a node and of a sandbox.
+/// The name of the ingress interface, on the host and in a sandbox.
 pub use swarm_proto::defaults::INGRESS_LINK as LINK;
 
-/// A port of this node that is published.
+/// A published port of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
-    /// At this address only.
+    /// The host address; `None` = all addresses.
     pub at: Option<IpAddr>,
     /// `IPPROTO_TCP` or `IPPROTO_UDP`.
     pub protocol: u8,
-    /// Its number.
+    /// The port number.
     pub number: u16,
 }
 
-/// What a node is to do with the ports of all services.
+/// The desired ingress configuration of a node, for all services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The node's own address on the ingress network.
     pub own: IpNet,
-    /// Where each port leads: places and ports of tasks, in the order in which they take turns.
+    /// The backends (task address and target port) of each port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<(IpAddr, u16)>>,
-    /// Whose port it is, for people.
+    /// The service name of each port, for messages.
     pub names: BTreeMap<Port, String>,
-    /// The addresses of every task that is there, whether it serves or not.
+    /// The addresses of all published tasks, ready or not.
     pub tasks: BTreeSet<IpAddr>,
 }
 
 impl Plan {
-    /// Some task is published over IPv6, too.
+    /// Whether any task is also published over IPv6.
     pub fn has_ipv6(&self) -> bool {
         self.tasks.last().is_some_and(IpAddr::is_ipv6)
     }
 }
 
-/// Published ports lead over it.
+/// Whether this is the ingress network.
 pub(super) fn is_ingress(view: &NetworkView) -> bool {
     let spec = view.network.spec.as_ref();
     spec.is_some_and(|spec| spec.ingress)
 }
 
-/// `IPPROTO_…`; `None` for what cannot be published.
+/// Returns the `IPPROTO_*` number; `None` if the protocol is unsupported.
 fn protocol(port: &PortConfig) -> Option<u8> {
     match port.protocol() {
         PortProtocol::Tcp => Some(libc::IPPROTO_TCP as u8),
@@ -65,7 +67,7 @@ fn protocol(port: &PortConfig) -> Option<u8> {
     }
 }
 
-/// What the tables ask of the node with this tunnel address; `None` while it has no place.
+/// Plans ingress for the node whose VTEP is `here`; `None` until that node has an ingress endpoint.
 #[must_use]
 pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     let here = here.to_string();
@@ -94,12 +96,12 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
         let mut tasks: Vec<_> = tasks
             .flat_map(|task| task.addrs().map(move |addr| (addr, task)))
             .collect();
-        // Each node begins elsewhere, so that one request to each spreads as well.
-        tasks.sort_by_cached_key(|(place, _)| {
+        // Each node uses a different order, so that one request per node also spreads evenly.
+        tasks.sort_by_cached_key(|(addr, _)| {
             let mut hasher = DefaultHasher::new();
             own.node_id.hash(&mut hasher);
-            place.hash(&mut hasher);
-            (hasher.finish(), *place)
+            addr.hash(&mut hasher);
+            (hasher.finish(), *addr)
         });
         for config in &service.ports {
             let number = |port: u32| u16::try_from(port).ok().filter(|port| *port > 0);
@@ -120,9 +122,9 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
                     protocol,
                     number: published,
                 };
-                let backends = tasks.iter().flat_map(|(place, task)| {
+                let backends = tasks.iter().flat_map(|(addr, task)| {
                     let own = task.ports.iter().filter(|own| is_same(own, config));
-                    own.filter_map(|own| Some((*place, number(own.target_port)?)))
+                    own.filter_map(|own| Some((*addr, number(own.target_port)?)))
                 });
                 plan.ports.insert(port, backends.collect());
                 plan.names.insert(port, service.name.clone());
@@ -132,13 +134,13 @@ pub fn plan(view: &NetworkView, here: IpAddr) -> Option<Plan> {
     Some(plan)
 }
 
-/// Both are the same from outside; inside they may lead elsewhere.
+/// Whether two configs publish the same external port. Their target ports may differ.
 fn is_same(one: &PortConfig, other: &PortConfig) -> bool {
     (one.protocol, one.published_port, &one.address)
         == (other.protocol, other.published_port, &other.address)
 }
 
-/// The ports of a task that are published, by their numbers inside: nothing else may be reached over the ingress network.
+/// Returns a task's published (protocol, target port) pairs, the only ones open to ingress traffic.
 #[must_use]
 pub fn targets(view: &NetworkView, task: &str) -> BTreeSet<(u8, u16)> {
     let row = view.endpoints.get(task);
@@ -167,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Three nodes; `tasks` are the numbers of their nodes.
+    /// Builds an ingress network of three nodes. `tasks` holds the node number of each task.
     fn view(tasks: &[u8], ports: &[&str]) -> NetworkView {
         let mut view = NetworkView::default();
         let mut add = |row: EndpointEntry| {
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_leads_to_all_tasks_by_every_node() {
+    fn every_node_balances_a_port_over_all_tasks() {
         for node in 1..=3 {
             assert_eq!(backends(&view(&[1, 2], &[""]), node), 2);
             assert_eq!(backends(&view(&[1, 2, 3], &[""]), node), 3);
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_task_of_an_older_version_is_asked_at_its_own_port() {
+    fn a_task_of_an_older_version_keeps_its_target_port() {
         let mut view = view(&[1, 2], &[""]);
         let old = view.endpoints.get_mut("t0").unwrap();
         Arc::make_mut(old).ports[0].target_port = 3000;
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_published_where_its_address_says() {
+    fn a_port_is_published_on_its_configured_address() {
         let at = |address: &str, node: u8| {
             let plan = planned(&view(&[1], &[address]), node);
             let ports = plan.ports.keys();

@@ -1,6 +1,7 @@
-//! What is built on this host, and the steps that build and remove it.
+//! The shared state of the kernel data plane, and the steps that build and remove sandboxes and
+//! networks.
 //!
-//! Every step finds out by itself what is there already, so each is also the way to repair.
+//! Every step inspects the existing state and is idempotent, so running it again also repairs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -22,29 +23,29 @@ use super::config::DataplaneConfig;
 use super::gateway::{Gateway, Lease, gateway_id};
 use super::host::Host;
 use super::host::netns;
-use super::ingress::node::NodePlace;
+use super::ingress::node::IngressEndpoint;
 use super::ipv6::{self, Ipv6Gateway};
 use super::mesh::Meshes;
-use super::names::client::Names;
-use super::overlay::{Forwarding, Overlay, SANDBOX_LINKS, Shape, Underlay, short};
-use super::sandbox::{BridgePlace, LiveSandbox, SandboxPlan, is_persons, label};
+use super::dns::client::DnsClient;
+use super::overlay::{Forwarding, Overlay, SANDBOX_LINKS, OverlayConfig, Underlay, short};
+use super::sandbox::{BridgeAttachment, LiveSandbox, SandboxPlan, is_standalone, label};
 use super::{BRIDGE, NetworkError, NetworkView, failed_to};
 use crate::owner::Owner;
 
 pub(super) const NETWORK_FILE: &str = "net-";
-/// Of the gateway bridge while the underlay is not known.
+/// The MTU of the gateway bridge while the underlay is unknown.
 const ETHERNET_MTU: u32 = 1500;
 
 pub(super) type Slot<T> = Arc<Mutex<Option<T>>>;
 
-/// What the ways to other nodes mean for networks.
+/// Reachability and path MTU of other nodes, as they affect this node's networks.
 #[derive(Debug, Default)]
-pub(super) struct Reach {
-    /// See [`Meshes::unheard`].
-    pub(super) unheard: BTreeSet<String>,
+pub(super) struct Reachability {
+    /// See [`Meshes::without_handshake`].
+    pub(super) without_handshake: BTreeSet<String>,
     /// See [`Meshes::mtus`].
     pub(super) mtus: HashMap<NetworkId, u32>,
-    /// Networks whose sandboxes have not followed a change of these yet.
+    /// Networks whose tables must be applied again, after a change here or a failure.
     pub(super) stale: BTreeSet<NetworkId>,
 }
 
@@ -52,30 +53,30 @@ pub(super) struct Reach {
 pub(super) struct Inner {
     pub(super) config: DataplaneConfig,
     pub(super) host: Mutex<Host>,
-    /// What it is to be; the address may not be on this host yet, or no more.
+    /// The configured node ID, data-path address and VXLAN port. The host may lack the address.
     pub(super) data_path: Mutex<Option<(NodeId, IpAddr, u16)>>,
     pub(super) underlay: Mutex<Option<Underlay>>,
-    /// A network has not followed the last change of `underlay` yet.
-    pub(super) behind: AtomicBool,
+    /// Set while some network has not been updated for the last change of `underlay`.
+    pub(super) underlay_stale: AtomicBool,
     pub(super) views: Mutex<HashMap<NetworkId, Arc<NetworkView>>>,
     pub(super) networks: Mutex<HashMap<NetworkId, Slot<Overlay>>>,
     pub(super) sandboxes: Mutex<HashMap<Owner, Slot<LiveSandbox>>>,
     pub(super) gateway: Mutex<Gateway>,
-    /// Held by whoever gives the node its place on the ingress network, or takes it.
-    pub(super) placing: Mutex<()>,
-    /// The node's own, on the ingress network.
-    pub(super) place: Mutex<NodePlace>,
-    /// What is wanted has changed: the keeper looks again.
-    pub(super) look: Notify,
-    pub(super) names: Names,
+    /// Serialises attaching the node to the ingress network and detaching it.
+    pub(super) ingress_lock: Mutex<()>,
+    /// The node's endpoint on the ingress network.
+    pub(super) ingress: Mutex<IngressEndpoint>,
+    /// Wakes the repair loop after a change of the desired state.
+    pub(super) wake_repair: Notify,
+    pub(super) dns: DnsClient,
     pub(super) ipv6: Mutex<Ipv6Gateway>,
     pub(super) meshes: Mutex<Meshes>,
-    pub(super) reach: Mutex<Reach>,
-    /// Tables of different networks are applied side by side; whoever applies them again is alone.
+    pub(super) reach: Mutex<Reachability>,
+    /// Read-locked to apply one network's table; write-locked to reapply stale tables.
     pub(super) applying: tokio::sync::RwLock<()>,
-    /// Held by the one who looks for handshakes; the others wait.
-    pub(super) settling: tokio::sync::Mutex<()>,
-    /// Held for a round of probes.
+    /// Serialises WireGuard handshake polling.
+    pub(super) handshake_lock: tokio::sync::Mutex<()>,
+    /// Serialises probe rounds.
     pub(super) probing: tokio::sync::Mutex<()>,
     pub(super) findings: Mutex<Findings>,
 }
@@ -94,25 +95,27 @@ impl Inner {
         self.netns_dir().join(label(owner))
     }
 
-    /// A network's newest table. On an encrypted one a task is ready only when its node and this one have heard each other.
+    /// Returns a network's latest table. On an encrypted network, a task counts as ready only after
+    /// a WireGuard handshake with its node.
     pub(super) fn view(&self, network: &NetworkId) -> Option<Arc<NetworkView>> {
-        let told = self.views.lock().get(network).cloned()?;
-        let unheard = self.reach.lock().unheard.clone();
-        if unheard.is_empty() || !told.network.is(NetworkSpec::is_encrypted) {
-            return Some(told);
+        let table = self.views.lock().get(network).cloned()?;
+        let without_handshake = self.reach.lock().without_handshake.clone();
+        if without_handshake.is_empty() || !table.network.is(NetworkSpec::is_encrypted) {
+            return Some(table);
         }
-        let mut view = NetworkView::clone(&told);
-        for (task, _) in told
+        let mut view = NetworkView::clone(&table);
+        for (task, _) in table
             .endpoints
             .iter()
-            .filter(|(_, row)| unheard.contains(&row.vtep))
+            .filter(|(_, row)| without_handshake.contains(&row.vtep))
         {
             Arc::make_mut(&mut view.endpoints[task]).ready = false;
         }
         Some(Arc::new(view))
     }
 
-    /// The tables of all networks of a sandbox, in order. `None`: it was adopted, and some are yet to come.
+    /// Returns the tables of a sandbox's networks in order; `None` if some have not arrived since
+    /// the sandbox was adopted.
     pub(super) fn views_of(&self, plan: &SandboxPlan) -> Option<Vec<Arc<NetworkView>>> {
         plan.attachments
             .iter()
@@ -130,11 +133,11 @@ impl Inner {
         self.reach.lock().mtus.get(network).copied()
     }
 
-    /// Notes with whom there has been a handshake.
-    pub(super) fn note_unheard(&self, meshes: &Meshes) {
-        let (unheard, mut reach) = (meshes.unheard(), self.reach.lock());
-        if reach.unheard != unheard {
-            reach.unheard = unheard;
+    /// Records the peers without a handshake, and marks encrypted networks stale if they changed.
+    pub(super) fn update_reachability(&self, meshes: &Meshes) {
+        let (without_handshake, mut reach) = (meshes.without_handshake(), self.reach.lock());
+        if reach.without_handshake != without_handshake {
+            reach.without_handshake = without_handshake;
             reach.stale.extend(meshes.encrypted_networks().cloned());
         }
     }
@@ -170,8 +173,9 @@ impl Inner {
         Arc::clone(self.sandboxes.lock().entry(owner.clone()).or_default())
     }
 
-    /// With an adopted sandbox, the tables of all its networks may not have come yet: then its rules stay as they are.
-    pub(super) fn balance_one(
+    /// Updates a sandbox's load balancer. An adopted sandbox keeps its rules until the tables of
+    /// all its networks have arrived.
+    pub(super) fn sync_load_balancer(
         &self,
         live: &mut LiveSandbox,
         gone: &[IpAddr],
@@ -186,41 +190,41 @@ impl Inner {
         )))
     }
 
-    /// Brings a network that exists here up to date with its table.
+    /// Syncs an existing overlay with its latest table.
     pub(super) fn sync_network(
         &self,
         overlay: &mut Overlay,
         network: &NetworkId,
     ) -> Result<(), NetworkError> {
-        // As it was told: who is ready must answer probes, heard or not.
+        // Use the unmodified table: ready tasks are probed even without a handshake.
         let view = self.views.lock().get(network).cloned();
         let (Some(view), Some(underlay)) = (view, *self.underlay.lock()) else {
             return Ok(());
         };
-        let shape = Shape::parse(&view, underlay)?;
-        // A step that fails must not keep the others from following the table.
-        let made = self.sync_devices(overlay, &view, &shape, underlay);
-        let wired = overlay
-            .wire(view.network.policy().is_some())
+        let config = OverlayConfig::parse(&view, underlay)?;
+        // Run every step, even if an earlier one fails.
+        let made = self.sync_devices(overlay, &view, &config, underlay);
+        let programs = overlay
+            .attach_programs(view.network.policy().is_some())
             .map_err(failed_to(format!(
-                "check senders on network {network} (needs cls_bpf)"
+                "enable anti-spoofing on network {network} (needs cls_bpf)"
             )));
         let wanted = Forwarding::plan(
             view.endpoints.values().map(AsRef::as_ref),
             underlay.of(&view.network).addr,
         );
-        let forwarded = overlay.forward(&if shape.ipv6 { wanted } else { wanted.of_ipv4() });
-        made.and(wired).and(forwarded.map_err(failed_to(format!(
+        let forwarded = overlay.forward(&if config.ipv6 { wanted } else { wanted.of_ipv4() });
+        made.and(programs).and(forwarded.map_err(failed_to(format!(
             "program forwarding of network {network}"
         ))))
     }
 
-    /// The VXLAN devices of a network, and the tunnel under them.
+    /// Syncs a network's VXLAN devices and, if it is encrypted, the WireGuard tunnel under them.
     fn sync_devices(
         &self,
         overlay: &mut Overlay,
         view: &NetworkView,
-        shape: &Shape,
+        config: &OverlayConfig,
         underlay: Underlay,
     ) -> Result<(), NetworkError> {
         let mut meshes = self.meshes.lock();
@@ -228,25 +232,25 @@ impl Inner {
             "set up WireGuard at UDP port {}",
             tunnel_port(underlay.port)
         )))?;
-        let made = overlay.ensure_devices(outside, shape, underlay.of(&view.network));
-        self.note_unheard(&meshes);
+        let made = overlay.ensure_devices(outside, config, underlay.of(&view.network));
+        self.update_reachability(&meshes);
         made.map_err(|error| match error.kind() {
-            // Trying again would not help.
+            // A permanent error: retrying would not help.
             io::ErrorKind::AlreadyExists => {
-                NetworkError::Invalid(format!("network {}: {error}", shape.id))
+                NetworkError::Invalid(format!("network {}: {error}", config.id))
             }
-            _ => failed_to(format!("create vxlan links of network {}", shape.id))(error),
+            _ => failed_to(format!("create vxlan links of network {}", config.id))(error),
         })
     }
 
-    /// Builds a network if it is not there, brings it up to date, and lets `work` add to it.
+    /// Creates an overlay if needed, syncs it with its table, and runs `work` on it.
     pub(super) fn with_overlay<T>(
         &self,
         network: &NetworkId,
         work: impl FnOnce(&mut Overlay) -> Result<T, NetworkError>,
     ) -> Result<T, NetworkError> {
         let slot = self.network_slot(network);
-        // Its table is read under the lock: a newer one then waits for us, and finds the network.
+        // Read the table under the lock, so that a concurrent update waits and finds the overlay.
         let mut slot = slot.lock();
         self.known(network)?;
         let overlay = match slot.take() {
@@ -287,7 +291,8 @@ impl Inner {
         }
     }
 
-    /// Whether the sandbox should have a way out and has none; `None` = not known before the tables come.
+    /// Whether the sandbox needs the gateway bridge but is not attached to it; `None` until the
+    /// tables of its networks have arrived.
     pub(super) fn lacks_gateway(&self, live: &LiveSandbox) -> Option<bool> {
         if live.gateway_addr.is_some() {
             return Some(false);
@@ -297,15 +302,16 @@ impl Inner {
         known.then(|| self.needs_gateway(&live.plan))
     }
 
-    /// A bridge of its own is as good a way out. A person's container without any network has none.
+    /// Whether a sandbox needs the gateway bridge for egress. It does not if another bridge or a
+    /// macvlan router provides egress, or if it is a standalone container without networks.
     pub(super) fn needs_gateway(&self, plan: &SandboxPlan) -> bool {
-        if self.gateway.lock().way_out(&plan.bridges).is_some() {
+        if self.gateway.lock().egress_bridge(&plan.bridges).is_some() {
             return false;
         }
         if self.router_of(plan).is_some() {
             return false;
         }
-        let is_task = !is_persons(&plan.spec.owner);
+        let is_task = !is_standalone(&plan.spec.owner);
         (is_task && plan.attachments.is_empty())
             || plan.attachments.iter().any(|(network, _)| {
                 self.view(network)
@@ -313,19 +319,20 @@ impl Inner {
             })
     }
 
-    /// The macvlan network whose router is the sandbox's way out. One that publishes ports must answer by way of its node.
+    /// Returns the macvlan network whose router is the sandbox's default gateway. A sandbox with
+    /// published ports has none, because it must respond through its node.
     pub(super) fn router_of<'a>(&self, plan: &'a SandboxPlan) -> Option<&'a NetworkId> {
-        let leads_out = |view: Arc<NetworkView>| {
+        let is_egress = |view: Arc<NetworkView>| {
             view.network
                 .is(|spec| spec.kind() == Driver::Macvlan && !spec.internal)
         };
         let mut networks = plan.attachments.iter().map(|(network, _)| network);
         networks
-            .find(|network| self.view(network).is_some_and(leads_out))
+            .find(|network| self.view(network).is_some_and(is_egress))
             .filter(|_| plan.host_ports.is_empty() && plan.ingress.is_none())
     }
 
-    /// Subnets of the cluster's networks, as far as they are known here.
+    /// Returns the subnets of the cluster networks that this node knows.
     pub(super) fn overlay_subnets(&self) -> Vec<IpNet> {
         let views = self.views.lock();
         views
@@ -334,7 +341,8 @@ impl Inner {
             .collect()
     }
 
-    /// Finds the link with the data-path address, and has the networks follow it. Its address, if no link has it.
+    /// Finds the interface with the data-path address and updates the networks to use it. Returns
+    /// the address if no interface has it.
     pub(super) fn find_underlay(&self) -> Result<Option<IpAddr>, NetworkError> {
         let Some((node, addr, port)) = self.data_path.lock().clone() else {
             return Ok(None);
@@ -355,11 +363,11 @@ impl Inner {
             })
         };
         let Some(found) = found else {
-            // Networks that exist stay: the address may come back.
+            // Keep the existing networks: the address may come back.
             return Ok(Some(addr));
         };
         let same = self.underlay.lock().replace(found) == Some(found);
-        if same && !self.behind.load(Ordering::Relaxed) {
+        if same && !self.underlay_stale.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let mut followed = Ok(());
@@ -369,11 +377,11 @@ impl Inner {
                 self.reach.lock().stale.insert(network);
             }
         }
-        self.behind.store(followed.is_err(), Ordering::Relaxed);
+        self.underlay_stale.store(followed.is_err(), Ordering::Relaxed);
         followed.map(|()| None)
     }
 
-    /// Subnets for the gateway bridge that no network here has.
+    /// Returns the candidate subnets for the gateway bridge that overlap no known network.
     pub(super) fn gateway_pools(&self) -> Vec<Ipv4Net> {
         let (taken, mut pools) = (self.overlay_subnets(), self.config.gateway_pools.clone());
         pools.retain(|pool| {
@@ -388,23 +396,24 @@ impl Inner {
         (*self.underlay.lock()).map_or(ETHERNET_MTU, |underlay| underlay.mtu)
     }
 
-    /// Every step finds out by itself what is there already, so this is also the way to repair.
+    /// Builds a sandbox's interfaces, routes and rules from its plan. Idempotent, so it also
+    /// repairs.
     pub(super) fn build(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let plan = live.plan.clone();
-        // In the order of the spec, whatever is made first.
-        for place in &plan.spec.attachments {
-            let network = &place.network_id;
+        // Assign interface names first, so that they follow the spec's order.
+        for attachment in &plan.spec.attachments {
+            let network = &attachment.network_id;
             match plan.attachments.iter().find(|(id, _)| id == network) {
                 Some((_, own)) => {
                     let named = live.link_to(network, |addr| addr == own);
-                    named.map_err(failed_to("name a link of a sandbox"))?;
+                    named.map_err(failed_to("choose an interface name in a sandbox"))?;
                 }
                 None => {
                     Self::bridge_link(live, &self.gateway.lock(), network)?;
                 }
             }
         }
-        // Before anybody can call.
+        // Install the network policy before the sandbox becomes reachable.
         self.filter(live)?;
         for (network, _) in &plan.attachments {
             self.attach_network(live, network)?;
@@ -413,10 +422,10 @@ impl Inner {
         if let Some((network, addr)) = &plan.ingress {
             self.attach_ingress(live, network, *addr)?;
         }
-        self.balance_one(live, &[])
+        self.sync_load_balancer(live, &[])
     }
 
-    /// Name of a sandbox's link to a bridge.
+    /// Returns the name of a sandbox's interface on a bridge.
     fn bridge_link(
         live: &mut LiveSandbox,
         gateway: &Gateway,
@@ -425,21 +434,22 @@ impl Inner {
         let subnet = gateway.subnet_of(bridge);
         let its = |addr: &IpNet| subnet.is_some_and(|subnet| subnet.contains(&addr.addr()));
         live.link_to(bridge, its)
-            .map_err(failed_to("name a link of a sandbox"))
+            .map_err(failed_to("choose an interface name in a sandbox"))
     }
 
-    /// Gives the sandbox its places on bridges of this host, its way out, and its ports.
+    /// Attaches a sandbox to its host bridges, sets its default route, and publishes its host
+    /// ports.
     pub(super) fn attach_bridges(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
         let needs_gateway = self.needs_gateway(&live.plan);
         let ipv6 = self.ipv6_of(&live.plan);
         let host = self.host.lock();
         let mut gateway = self.gateway.lock();
-        for place in live.plan.bridges.clone() {
-            let name = Self::bridge_link(live, &gateway, &place.network)?;
-            gateway.attach(&host, &owner, &live.netns, &name, &place)?;
+        for attachment in live.plan.bridges.clone() {
+            let name = Self::bridge_link(live, &gateway, &attachment.network)?;
+            gateway.attach(&host, &owner, &live.netns, &name, &attachment)?;
         }
-        let mut way_out = gateway.way_out(&live.plan.bridges).cloned();
+        let mut egress_bridge = gateway.egress_bridge(&live.plan.bridges).cloned();
         if needs_gateway {
             gateway.ensure_bridge(&host, &self.gateway_pools(), self.gateway_mtu())?;
             let mut subnets = live.plan.attachments.iter().map(|(_, addr)| addr.trunc());
@@ -447,33 +457,33 @@ impl Inner {
                 && let Some(subnet) = subnets.find(|subnet| overlap(subnet, &own))
             {
                 return Err(NetworkError::Invalid(format!(
-                    "subnet {subnet} overlaps {BRIDGE} ({own}), the way out on this node: make the network with another --subnet, or without one"
+                    "subnet {subnet} overlaps {BRIDGE} ({own}), the gateway bridge of this node: create the network with another --subnet, or without one"
                 )));
             }
-            let place = BridgePlace::on(gateway_id());
-            let name = Self::bridge_link(live, &gateway, &place.network)?;
-            let addr = gateway.attach(&host, &owner, &live.netns, &name, &place)?;
+            let attachment = BridgeAttachment::on(gateway_id());
+            let name = Self::bridge_link(live, &gateway, &attachment.network)?;
+            let addr = gateway.attach(&host, &owner, &live.netns, &name, &attachment)?;
             live.gateway_addr = Some(addr.into());
             if let Some(router) = gateway
-                .host_addr(&place.network)
+                .host_addr(&attachment.network)
                 .filter(|_| !ipv6.is_empty())
             {
                 let routed = ipv6
                     .iter()
                     .find(|(_, routed)| **routed)
                     .map(|(addr, _)| *addr);
-                ipv6::lead_out(&live.netns, &name, addr.into(), router, routed)
-                    .map_err(failed_to("give the sandbox its way out over IPv6"))?;
+                ipv6::set_default_route(&live.netns, &name, addr.into(), router, routed)
+                    .map_err(failed_to("set the sandbox's IPv6 default route"))?;
             }
-            way_out = Some(place.network);
+            egress_bridge = Some(attachment.network);
         } else if live.gateway_addr.take().is_some() {
             gateway.leave(&host, &owner, &gateway_id())?;
             live.links.remove(BRIDGE);
         }
-        let target = match &way_out {
+        let target = match &egress_bridge {
             Some(bridge) => {
                 let name = Self::bridge_link(live, &gateway, bridge)?;
-                gateway.lead_out(&live.netns, &name, bridge)?;
+                gateway.set_default_route(&live.netns, &name, bridge)?;
                 gateway.target(bridge, &owner)
             }
             None => None,
@@ -481,15 +491,15 @@ impl Inner {
         let ports = &live.plan.host_ports;
         live.bound = match target {
             Some(target) => gateway.publish(&host, &owner, target, ports)?,
-            // As with Docker, where nobody is told.
-            None if is_persons(&owner) => {
+            // Like Docker, silently ignore the ports of a standalone container without egress.
+            None if is_standalone(&owner) => {
                 gateway.unpublish(&host, &owner)?;
                 Vec::new()
             }
             None if ports.is_empty() => Vec::new(),
             None => {
                 return Err(NetworkError::Invalid(
-                    "a port cannot be published from internal networks alone".to_owned(),
+                    "cannot publish a port of a task that has only internal networks".to_owned(),
                 ));
             }
         };
@@ -501,7 +511,7 @@ impl Inner {
         )
     }
 
-    /// A sandbox's IPv6 addresses, and whether each is routed.
+    /// Returns a sandbox's IPv6 addresses, and whether each is routed (not NATed).
     pub(super) fn ipv6_of(&self, plan: &SandboxPlan) -> BTreeMap<IpAddr, bool> {
         let is_routed =
             |view: Arc<NetworkView>| view.network.is(|spec| spec.is_routed() && !spec.internal);
@@ -510,7 +520,7 @@ impl Inner {
             .collect()
     }
 
-    /// A sandbox has these IPv6 addresses behind the gateway bridge from now on.
+    /// Records or (`None`) forgets a sandbox's IPv6 addresses behind the gateway bridge.
     pub(super) fn set_ipv6_user(
         &self,
         host: &Host,
@@ -534,7 +544,8 @@ impl Inner {
             .map_err(failed_to("prepare this host for containers with IPv6"))
     }
 
-    /// Has a sandbox leave the networks that `plan` does not list, or not with the same address; the rest stays as it is.
+    /// Replaces a sandbox's plan, and detaches it from networks that the new plan omits or lists
+    /// with a different address.
     pub(super) fn replan(
         &self,
         live: &mut LiveSandbox,
@@ -546,24 +557,24 @@ impl Inner {
             (live.balance, live.filters) = (None, None);
         }
         let mut result = Ok(());
-        for place in &old.attachments {
-            let is_same = live.plan.addrs(&place.0) == old.addrs(&place.0);
-            if !(is_same && live.plan.attachments.contains(place)) {
-                result = result.and(self.detach_network(&owner, &place.0));
+        for attachment in &old.attachments {
+            let is_same = live.plan.addrs(&attachment.0) == old.addrs(&attachment.0);
+            if !(is_same && live.plan.attachments.contains(attachment)) {
+                result = result.and(self.detach_network(&owner, &attachment.0));
                 for subnet in live
                     .routed
-                    .remove(&place.0)
+                    .remove(&attachment.0)
                     .into_iter()
                     .flat_map(|routed| routed.subnets)
                 {
                     result = result.and(
                         live.netns
                             .route
-                            .set_dead_end(subnet, false)
+                            .set_unreachable_route(subnet, false)
                             .map_err(failed_to("remove a route of a sandbox")),
                     );
                 }
-                if let Some(link) = live.links.remove(&place.0) {
+                if let Some(link) = live.links.remove(&attachment.0) {
                     result = result.and(
                         live.netns
                             .route
@@ -575,15 +586,15 @@ impl Inner {
         }
         let host = self.host.lock();
         let mut gateway = self.gateway.lock();
-        for BridgePlace { network, .. } in &old.bridges {
+        for BridgeAttachment { network, .. } in &old.bridges {
             let lease = gateway.lease(network, &owner);
-            let mut places = live.plan.bridges.iter();
-            let stays = places.any(|place| {
+            let mut attachments = live.plan.bridges.iter();
+            let stays = attachments.any(|attachment| {
                 let same = |lease: &Lease| {
-                    place.addr.is_none_or(|addr| addr == lease.addr)
-                        && place.mac.is_none_or(|mac| mac == lease.mac)
+                    attachment.addr.is_none_or(|addr| addr == lease.addr)
+                        && attachment.mac.is_none_or(|mac| mac == lease.mac)
                 };
-                place.network == *network && lease.is_some_and(same)
+                attachment.network == *network && lease.is_some_and(same)
             });
             if !stays {
                 result = result.and(gateway.leave(&host, &owner, network));
@@ -593,16 +604,16 @@ impl Inner {
         result
     }
 
-    /// Removes all of a sandbox, going on after failures; the first is the result.
-    pub(super) fn dismantle(&self, live: LiveSandbox) -> Result<(), NetworkError> {
+    /// Removes a sandbox completely. Continues after failures and returns the first error.
+    pub(super) fn destroy_sandbox(&self, live: LiveSandbox) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
-        let whose = owner.in_words();
-        // From the inside, with no lock held that others need: the kernel takes some ten milliseconds for it.
+        let owner_name = owner.in_words();
+        // Remove the interfaces from inside, without a shared lock: it takes tens of milliseconds.
         let mut result = live
             .netns
             .route
             .remove_group(SANDBOX_LINKS)
-            .map_err(failed_to(format!("remove the links of {whose}")));
+            .map_err(failed_to(format!("remove the links of {owner_name}")));
         {
             let host = self.host.lock();
             let mut gateway = self.gateway.lock();
@@ -616,15 +627,15 @@ impl Inner {
         drop(live);
         result.and(
             netns::remove(&self.sandbox_path(&owner))
-                .map_err(failed_to(format!("remove the namespace of {whose}"))),
+                .map_err(failed_to(format!("remove the namespace of {owner_name}"))),
         )
     }
 }
 
-/// What people are told when the host's address has changed.
+/// Returns the message for a host that has lost its data-path address.
 pub(super) fn no_data_path(addr: IpAddr) -> String {
     format!(
-        "no link of this node has its data-path address {addr}: give it back, \
-         or let the node leave and join again with another (--data-path-addr)"
+        "no interface of this node has its data-path address {addr}: restore the address, \
+         or leave the swarm and rejoin with another --data-path-addr"
     )
 }

@@ -1,8 +1,9 @@
-//! IPv6 on the gateway bridge: the way out of containers that have IPv6, and the way in to their published ports.
+//! IPv6 on the gateway bridge: egress and published ports for containers with IPv6.
 //!
-//! Nothing of it is there before the first such container. Addresses follow from those of IPv4 ([`GATEWAY_IPV6`]), so
-//! nothing is given out or remembered twice. Linux forwards IPv6 on all links or on none: where that is off we turn it on,
-//! keep the host listening to its routers, and drop what is neither from nor for a container.
+//! It is set up for the first such container. Addresses are derived from the IPv4 leases
+//! ([`GATEWAY_IPV6`]), so they need no allocation. Linux enables IPv6 forwarding only host-wide.
+//! If it is off, this module enables it, keeps accepting router advertisements, and drops forwarded
+//! packets that are neither from nor for a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,36 +23,36 @@ use super::host::nft::{Batch, TABLE, Value};
 use super::host::route::{Link, NewRoute};
 use super::host::settings::uplinks;
 use super::ingress::LINK as INGRESS;
-use super::port::{PORTS, key, place};
-use super::rules;
+use super::host_port::{PORTS, key, encode_target};
+use super::gateway::rules;
 use crate::owner::Owner;
 
 const FORWARDING: &str = "ipv6/conf/all/forwarding";
 
-/// What the packet rules are made of.
+/// The inputs of the IPv6 nftables rules.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Wanted {
     /// Elements of the map of published ports.
     ports: Vec<(Vec<u8>, Value)>,
     /// Published ports at routed addresses: address, protocol, port.
     direct: Vec<(IpAddr, u8, u16)>,
-    /// The host forwards because of us. Then these are its bridges, which go on passing what they did.
+    /// Set if we enabled forwarding: the host's bridges, whose bridged traffic must still pass.
     only_for_us: Option<Vec<String>>,
     vxlan_port: Option<u16>,
 }
 
-/// The host's side.
+/// The host's IPv6 state for containers.
 #[derive(Debug)]
 pub(super) struct Ipv6Gateway {
     /// The containers with IPv6: their addresses, and whether each is routed.
     pub users: BTreeMap<Owner, BTreeMap<IpAddr, bool>>,
-    /// Has the settings that we have changed, with their values before. It is there while IPv6 is on.
+    /// Stores the original values of the sysctls we changed. Exists while IPv6 is enabled.
     file: PathBuf,
     written: Option<(Wanted, Vec<Rule>)>,
 }
 
 impl Ipv6Gateway {
-    /// Goes on from what the file says.
+    /// Creates the state. An existing `file` means that a previous process enabled IPv6.
     pub fn new(file: PathBuf) -> Self {
         Self {
             users: BTreeMap::new(),
@@ -60,7 +61,7 @@ impl Ipv6Gateway {
         }
     }
 
-    /// Somebody has needed it.
+    /// Whether IPv6 has been enabled for a container.
     pub fn is_on(&self) -> bool {
         self.file.exists()
     }
@@ -70,7 +71,8 @@ impl Ipv6Gateway {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Turns it on, and makes the host agree with the users. `uplink`: where routers ask for routed addresses.
+    /// Enables IPv6 and syncs the host with `users`. `uplink` is the interface on which routers
+    /// send neighbour solicitations for routed addresses.
     pub fn sync(&mut self, host: &Host, gateway: &Gateway, uplink: Option<u32>) -> io::Result<()> {
         let Some(bridge) = gateway
             .bridges
@@ -86,7 +88,7 @@ impl Ipv6Gateway {
         let wanted = self.wanted(gateway, only_for_us.then_some(&links));
         let look = || host.nft.rules(Family::V6.number(), TABLE);
         let found = look()?;
-        // Before forwarding is on.
+        // Install the rules before enabling forwarding.
         if self
             .written
             .as_ref()
@@ -95,7 +97,7 @@ impl Ipv6Gateway {
             host.nft.commit(rules(bridge, &wanted))?;
             self.written = Some((wanted, look()?));
         }
-        // Each is changed only if it has the first value.
+        // Entries are (path, from, to); a sysctl is changed only if its value is `from`.
         let mut settings = Vec::new();
         if only_for_us {
             settings.extend(
@@ -110,7 +112,7 @@ impl Ipv6Gateway {
             .find(|link| is_routed && Some(link.index) == uplink)
         {
             settings.push((format!("ipv6/conf/{}/proxy_ndp", link.name), "0", "1"));
-            // Without it a router that asks again, at the address itself, gets no answer.
+            // Without this, a router's unicast neighbour solicitations get no reply.
             settings.push(("ipv6/conf/all/proxy_ndp".to_owned(), "0", "1"));
         }
         host.run(|| {
@@ -131,7 +133,7 @@ impl Ipv6Gateway {
         })?;
         let own = embed(GATEWAY_IPV6, bridge.plan.addr.addr().into());
         if !host.route.addresses()?.contains(&(bridge.index, own)) {
-            // Where ports are not isolated, only the packet rules keep containers apart.
+            // If bridge ports are not isolated, only nftables separates the containers.
             if let (false, _) = port_settings(host, true)? {
                 host.route.filter_bridged_ipv6(bridge.index)?;
             }
@@ -162,7 +164,7 @@ impl Ipv6Gateway {
                 .filter(|binding| binding.at.is_none())
             {
                 let (addr, port) = binding.target;
-                let target = place((embed(GATEWAY_IPV6, addr).addr(), port));
+                let target = encode_target((embed(GATEWAY_IPV6, addr).addr(), port));
                 wanted.ports.push((
                     key(None, binding.protocol, binding.host_port),
                     Value::Data(target),
@@ -176,7 +178,7 @@ impl Ipv6Gateway {
         wanted
     }
 
-    /// A route to each routed address, and an answer for routers that ask where it is.
+    /// Syncs the host route and the proxy NDP entry of each routed address.
     fn route(&self, host: &Host, bridge: &Bridge, uplink: u32) -> io::Result<()> {
         let is_containers = |to: &IpNet| match to {
             IpNet::V6(to) => {
@@ -215,7 +217,7 @@ impl Ipv6Gateway {
         })
     }
 
-    /// Leaves the host as it was.
+    /// Restores the host's sysctls and removes the IPv6 rules.
     pub fn withdraw(&mut self, host: &Host) -> io::Result<()> {
         if !self.is_on() {
             return Ok(());
@@ -226,7 +228,7 @@ impl Ipv6Gateway {
                 netns::sysctl(FORWARDING, &before)?;
             }
             for (path, before) in &changed {
-                // Its link may be gone.
+                // The interface may be gone.
                 let _ = netns::sysctl(path, before);
             }
             Ok(())
@@ -274,9 +276,9 @@ fn rules(bridge: &Bridge, wanted: &Wanted) -> Batch {
     batch
 }
 
-/// The sandbox's side: its address on `link`, and its default route. `own` and `host` are the IPv4 addresses on the bridge.
-/// `source`: the routed address that the outside is to see.
-pub(super) fn lead_out(
+/// Adds a sandbox's IPv6 address and default route on `link`. `own` and `host` are the IPv4
+/// addresses on the gateway bridge; `source` is the routed address to use for outbound traffic.
+pub(super) fn set_default_route(
     sandbox: &Netns,
     link: &str,
     own: IpAddr,

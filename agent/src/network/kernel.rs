@@ -1,10 +1,11 @@
-//! The dataplane on the Linux kernel.
+//! The [`Dataplane`] implementation for the Linux kernel.
 //!
-//! The thin shell around the pure parts: it remembers what it has made, and turns each call into a
-//! comparison of what is wanted with what is there. Kernel calls run on threads that may block.
+//! It tracks the objects it has created and turns each call into a comparison of desired and actual
+//! state. Kernel calls run on blocking threads.
 //!
-//! Locks are taken in this order: `placing` or a sandbox, a network, `meshes` or `host`, `gateway`, `place` or `ipv6`. Under any
-//! of them the others are held for a moment. Only `probing`, `settling` and then `applying` are held across an await.
+//! Lock order: `ingress_lock` or a sandbox, a network, `meshes` or `host`, `gateway`, `ingress` or
+//! `ipv6`. All other locks are held only briefly and may be taken under any of these. Only
+//! `probing`, `handshake_lock` and then `applying` are held across an await.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,11 +34,11 @@ use super::host::watcher::HostWatcher;
 use super::ingress::is_ingress;
 use super::inner::{Inner, Slot};
 use super::ipv6::Ipv6Gateway;
-use super::keeper::keep;
+use super::repair::repair_loop;
 use super::mesh::Meshes;
-use super::names::client::Names;
-use super::names::wire::SandboxNames;
-use super::sandbox::{LiveSandbox, SandboxPlan, is_persons};
+use super::dns::client::DnsClient;
+use super::dns::wire::SandboxDns;
+use super::sandbox::{LiveSandbox, SandboxPlan, is_standalone};
 use super::{Dataplane, NetworkError, NetworkView, Sandbox, SandboxSpec, failed_to};
 use crate::owner::Owner;
 
@@ -47,19 +48,19 @@ pub struct KernelDataplane {
     inner: Arc<Inner>,
     problems: watch::Receiver<Vec<String>>,
     tunnel_key: watch::Receiver<Bytes>,
-    keeper: Mutex<Option<JoinHandle<()>>>,
-    /// Held by whoever tells the name server of bridges.
-    naming: tokio::sync::Mutex<()>,
+    background: Mutex<Option<JoinHandle<()>>>,
+    /// Serialises updates of the bridges' DNS records.
+    dns_lock: tokio::sync::Mutex<()>,
     drains: Drains,
-    /// Ends the keeper, at the latest with this.
+    /// Stops the background loops, at the latest on drop.
     cancel: DropGuard,
 }
 
 impl KernelDataplane {
-    /// Call it inside a tokio runtime, as root.
+    /// Creates the data plane and starts its background loops. Needs root and a tokio runtime.
     ///
     /// # Errors
-    /// The run directory or a netlink socket cannot be made.
+    /// Fails if the run directory cannot be created or a netlink socket cannot be opened.
     pub fn new(config: DataplaneConfig) -> Result<Self, NetworkError> {
         let mesh_dir = config.run_dir.join("mesh");
         for directory in [&config.run_dir.join("netns"), &mesh_dir] {
@@ -77,20 +78,20 @@ impl KernelDataplane {
                 .map_err(failed_to("open netlink sockets (is this root?)"))
         };
         let host = open_host()?;
-        let meshes = Meshes::open(&mesh_dir, open_host()?, config.names_exe.clone());
+        let meshes = Meshes::open(&mesh_dir, open_host()?, config.helper_exe.clone());
         let meshes = meshes.map_err(failed_to(format!("open {}", mesh_dir.display())))?;
         let tunnel_key = meshes.tunnel.keys.announced();
         let watcher = HostWatcher::open(host.fd()).map_err(failed_to(
-            "listen to changes of this host's network".to_owned(),
+            "subscribe to the host's network changes".to_owned(),
         ))?;
-        let names = Names::new(&config);
+        let dns = DnsClient::new(&config);
         let inner = Arc::new(Inner {
             ipv6: Mutex::new(Ipv6Gateway::new(config.run_dir.join("ipv6-settings"))),
             config,
             host: Mutex::new(host),
             data_path: Mutex::default(),
             underlay: Mutex::default(),
-            behind: AtomicBool::default(),
+            underlay_stale: AtomicBool::default(),
             views: Mutex::default(),
             networks: Mutex::default(),
             sandboxes: Mutex::default(),
@@ -98,57 +99,57 @@ impl KernelDataplane {
                 vxlan_port: meshes.vxlan_port(),
                 ..Gateway::default()
             }),
-            placing: Mutex::default(),
-            place: Mutex::default(),
-            look: Notify::new(),
+            ingress_lock: Mutex::default(),
+            ingress: Mutex::default(),
+            wake_repair: Notify::new(),
             meshes: Mutex::new(meshes),
             reach: Mutex::default(),
             applying: Default::default(),
             probing: Default::default(),
-            settling: Default::default(),
+            handshake_lock: Default::default(),
             findings: Mutex::default(),
-            names,
+            dns,
         });
         let cancel = CancellationToken::new();
         let (sender, problems) = watch::channel(Vec::new());
-        let keeper = keep(Arc::clone(&inner), watcher, sender, cancel.clone());
+        let background = repair_loop(Arc::clone(&inner), watcher, sender, cancel.clone());
         let checks = check::run(Arc::clone(&inner), cancel.clone());
-        let keeper = async {
-            tokio::join!(keeper, checks);
+        let background = async {
+            tokio::join!(background, checks);
         };
         Ok(Self {
             inner,
             tunnel_key,
             problems,
-            keeper: Mutex::new(Some(tokio::spawn(keeper))),
-            naming: tokio::sync::Mutex::default(),
+            background: Mutex::new(Some(tokio::spawn(background))),
+            dns_lock: tokio::sync::Mutex::default(),
             drains: Drains::default(),
             cancel: cancel.drop_guard(),
         })
     }
 
-    /// Lets go of the name server and ends what runs in this process; everything in the kernel stays
-    /// and works on. For a restart or an upgrade of this process.
+    /// Stops the background loops and disconnects from the DNS server, for a restart or an upgrade.
+    /// Kernel state and the DNS server keep working.
     pub async fn close(&self) {
         self.cancel.token().cancel();
-        let keeper = self.keeper.lock().take();
-        if let Some(keeper) = keeper
-            && let Err(error) = keeper.await
+        let background = self.background.lock().take();
+        if let Some(background) = background
+            && let Err(error) = background.await
         {
-            tracing::error!(%error, "the keeper of the host's network");
+            tracing::error!(%error, "the network repair and check loops failed");
         }
-        self.inner.names.close().await;
+        self.inner.dns.close().await;
     }
 }
 
 #[async_trait::async_trait]
 impl Dataplane for KernelDataplane {
-    // The first step that failed is the error; the others are done all the same.
+    // Runs every step and returns the first error.
     async fn teardown(&self) -> Result<(), NetworkError> {
-        // Or what they ask for would be put back.
+        // Clear the tables first, or the repair loop would restore their networks.
         self.inner.views.lock().clear();
         let reconciled = self.reconcile(Vec::new()).await;
-        self.inner.names.end().await;
+        self.inner.dns.end().await;
         let gone = self
             .inner
             .blocking(|inner| {
@@ -159,13 +160,13 @@ impl Dataplane for KernelDataplane {
                     .tunnel
                     .keys
                     .forget()
-                    .map_err(failed_to("make a new WireGuard key"));
+                    .map_err(failed_to("generate a new WireGuard key"));
                 let host = inner.host.lock();
                 let withdrawn = inner
                     .ipv6
                     .lock()
                     .withdraw(&host)
-                    .map_err(failed_to("take back our settings of IPv6"));
+                    .map_err(failed_to("restore the host's IPv6 settings"));
                 inner
                     .gateway
                     .lock()
@@ -179,13 +180,13 @@ impl Dataplane for KernelDataplane {
 
     async fn reconcile(&self, sandboxes: Vec<SandboxSpec>) -> Result<(), NetworkError> {
         let plans = self.plans(&sandboxes)?;
-        // Before the namespaces go, or the name server would keep them.
-        self.inner.names.retain(&plans, false).await?;
+        // Close DNS sockets first, because they would keep removed namespaces alive.
+        self.inner.dns.retain(&plans, false).await?;
         let reconcile = move |inner: &Inner| inner.reconcile(plans);
         self.adopt(false, Vec::new(), reconcile).await
     }
 
-    async fn reconcile_own(
+    async fn reconcile_standalone(
         &self,
         bridges: Vec<BridgeNetwork>,
         sandboxes: Vec<SandboxSpec>,
@@ -199,9 +200,9 @@ impl Dataplane for KernelDataplane {
             .iter()
             .map(|spec| SandboxPlan::parse(spec, is_bridge))
             .collect::<Result<Vec<_>, _>>()?;
-        self.inner.names.retain(&plans, true).await?;
+        self.inner.dns.retain(&plans, true).await?;
         let ids: Vec<NetworkId> = bridges.iter().map(|bridge| bridge.id.clone()).collect();
-        let reconcile = move |inner: &Inner| inner.reconcile_own(bridges, plans);
+        let reconcile = move |inner: &Inner| inner.reconcile_standalone(bridges, plans);
         self.adopt(true, ids, reconcile).await
     }
 
@@ -236,8 +237,8 @@ impl Dataplane for KernelDataplane {
                 Ok((bridge, id))
             })
             .await?;
-        self.inner.look.notify_one();
-        self.tell_names(vec![id]).await?;
+        self.inner.wake_repair.notify_one();
+        self.sync_bridge_dns(vec![id]).await?;
         Ok(bridge)
     }
 
@@ -249,7 +250,7 @@ impl Dataplane for KernelDataplane {
                 inner.gateway.lock().remove(&host, &of)
             })
             .await?;
-        self.inner.names.remove_network(id).await
+        self.inner.dns.remove_network(id).await
     }
 
     async fn set_underlay(
@@ -273,7 +274,7 @@ impl Dataplane for KernelDataplane {
     }
 
     async fn forget_network(&self, network: &NetworkId) -> Result<(), NetworkError> {
-        let _turn = self.inner.applying.read().await;
+        let _guard = self.inner.applying.read().await;
         self.inner.views.lock().remove(network);
         self.inner.reach.lock().mtus.remove(network);
         // It may have been the ingress network, and an earlier attempt may have failed.
@@ -287,7 +288,7 @@ impl Dataplane for KernelDataplane {
                 networks.remove(network);
             }
         }
-        self.inner.names.remove_network(network).await
+        self.inner.dns.remove_network(network).await
     }
 
     async fn ensure_sandbox(&self, spec: &SandboxSpec) -> Result<Sandbox, NetworkError> {
@@ -306,33 +307,34 @@ impl Dataplane for KernelDataplane {
                 return Err(error);
             }
         };
-        // The tables first: a name server does not answer for networks of which it knows nothing.
-        let mut named = self.tell_names(bridges).await;
+        // Send the records first: the DNS server fails queries for networks it does not know.
+        let mut named = self.sync_bridge_dns(bridges).await;
         if named.is_ok() {
-            named = self.inner.names.set_sandbox(names).await;
+            named = self.inner.dns.set_sandbox(names).await;
         }
         if let Err(error) = named {
             if !existed && let Err(undo) = self.remove_sandbox(&owner).await {
-                tracing::warn!(%owner, error = %undo, "undoing a sandbox");
+                tracing::warn!(%owner, error = %undo, "cannot remove a partially created sandbox");
             }
             return Err(error);
         }
-        // Its program may call at once, and finds only tasks on nodes that were heard.
+        // Wait for handshakes: the container may connect at once, and DNS and load balancing omit
+        // tasks on nodes without one.
         let mut views = spec
             .attachments
             .iter()
-            .filter_map(|place| self.inner.view(&place.network_id));
+            .filter_map(|attachment| self.inner.view(&attachment.network_id));
         if views.any(|view| view.network.is(NetworkSpec::is_encrypted))
-            && let Err(error) = self.inner.settle().await
+            && let Err(error) = self.inner.await_handshakes().await
         {
-            tracing::warn!(%owner, %error, "networks do not follow their tunnels yet");
+            tracing::warn!(%owner, %error, "cannot apply WireGuard peer state to the networks yet");
         }
         Ok(sandbox)
     }
 
-    async fn callers_gone(&self, owner: &Owner, limit: Duration, say: &(dyn Fn(usize) + Sync)) {
+    async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync)) {
         let netns = self.inner.sandbox_path(owner);
-        if let Err(error) = self.drains.drain(owner, &netns, limit, say).await {
+        if let Err(error) = self.drains.drain(owner, &netns, limit, on_wait).await {
             tracing::warn!(%owner, %error, "cannot drain the container's connections");
         }
     }
@@ -342,8 +344,8 @@ impl Dataplane for KernelDataplane {
         if let Err(error) = self.drains.flush(owner, &netns).await {
             tracing::warn!(%owner, %error, "cannot wait for the container's last responses");
         }
-        // Its sockets would keep the namespace.
-        let named = self.inner.names.remove_sandbox(owner).await;
+        // Close DNS sockets first, because they would keep the namespace alive.
+        let named = self.inner.dns.remove_sandbox(owner).await;
         let of = owner.clone();
         let removed = self
             .inner
@@ -352,7 +354,7 @@ impl Dataplane for KernelDataplane {
                 match slot.and_then(|slot| slot.lock().take()) {
                     Some(live) => {
                         let bridges = bridges_of(&live.plan).collect();
-                        Ok((inner.dismantle(live), bridges))
+                        Ok((inner.destroy_sandbox(live), bridges))
                     }
                     None => Ok((Ok(()), Vec::new())),
                 }
@@ -360,7 +362,7 @@ impl Dataplane for KernelDataplane {
             .await;
         self.forget_sandbox(owner);
         let (removed, bridges) = removed?;
-        removed.and(named).and(self.tell_names(bridges).await)
+        removed.and(named).and(self.sync_bridge_dns(bridges).await)
     }
 
     async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
@@ -371,7 +373,8 @@ impl Dataplane for KernelDataplane {
                     .into_iter()
                     .filter(|(_, slot)| slot.lock().is_some())
                     .map(|(network, _)| network);
-                // Of these only their containers have anything.
+                // Macvlan networks have no overlay namespace; they exist only inside their
+                // containers.
                 let macvlans: Vec<_> = inner
                     .views
                     .lock()
@@ -396,7 +399,7 @@ impl Dataplane for KernelDataplane {
         subnet.map(|subnet| subnet.to_string())
     }
 
-    fn own_subnets(&self) -> Vec<String> {
+    fn local_subnets(&self) -> Vec<String> {
         let mut own = self.inner.gateway.lock().subnets();
         own.extend([GATEWAY_IPV6, INGRESS_IPV6].map(ipnet::IpNet::V6));
         for view in self.inner.views.lock().values() {
@@ -441,11 +444,11 @@ impl KernelDataplane {
         specs.iter().map(|spec| self.plan(spec)).collect()
     }
 
-    /// Has `reconcile` adopt sandboxes of tasks, or of persons, puts right what was changed while nobody watched, and has the
-    /// name server serve them and tell of these bridges, whether or not it has outlived us.
+    /// Adopts task or standalone sandboxes with `reconcile`, and repairs changes made while no
+    /// agent ran. Then registers those sandboxes and `bridges` with the DNS server, old or new.
     async fn adopt(
         &self,
-        persons: bool,
+        standalone: bool,
         bridges: Vec<NetworkId>,
         reconcile: impl FnOnce(&Inner) -> Result<(), NetworkError> + Send + 'static,
     ) -> Result<(), NetworkError> {
@@ -453,41 +456,41 @@ impl KernelDataplane {
             .inner
             .blocking(move |inner| {
                 let result = reconcile(inner);
-                // A failure is told, and tried again by the keeper.
-                if let Err(error) = inner.mend() {
-                    tracing::warn!(%error, "mending this host's network");
+                // Only log a failure; the repair loop retries.
+                if let Err(error) = inner.repair() {
+                    tracing::warn!(%error, "cannot repair this host's network");
                 }
                 let mut adopted = Vec::new();
                 for slot in inner.all_sandboxes() {
                     if let Some(live) = slot.lock().as_ref()
-                        && is_persons(&live.plan.spec.owner) == persons
+                        && is_standalone(&live.plan.spec.owner) == standalone
                     {
-                        adopted.push(inner.names_of(live));
+                        adopted.push(inner.sandbox_dns(live));
                     }
                 }
                 Ok((adopted, result))
             })
             .await?;
-        result = result.and(self.tell_names(bridges).await);
+        result = result.and(self.sync_bridge_dns(bridges).await);
         for names in adopted {
-            result = result.and(self.inner.names.set_sandbox(names).await);
+            result = result.and(self.inner.dns.set_sandbox(names).await);
         }
         result
     }
 
-    /// Tells the name server who is on these bridges now.
-    async fn tell_names(&self, bridges: Vec<NetworkId>) -> Result<(), NetworkError> {
-        // Read and told by one at a time, so that the newest is told last.
-        let _turn = self.naming.lock().await;
+    /// Sends the current DNS records of these bridges to the DNS server.
+    async fn sync_bridge_dns(&self, bridges: Vec<NetworkId>) -> Result<(), NetworkError> {
+        // Read and send under one lock, so that the newest records are sent last.
+        let _guard = self.dns_lock.lock().await;
         for bridge in bridges.iter().filter(|bridge| bridge.as_str() != DEFAULT) {
-            if let Some(names) = self.inner.names_on(bridge) {
-                self.inner.names.set_network(names).await?;
+            if let Some(names) = self.inner.bridge_records(bridge) {
+                self.inner.dns.set_network(names).await?;
             }
         }
         Ok(())
     }
 
-    /// Forgets a sandbox's slot, unless someone has begun to make it again.
+    /// Removes a sandbox's slot, unless a concurrent call is recreating the sandbox.
     fn forget_sandbox(&self, owner: &Owner) {
         let mut sandboxes = self.inner.sandboxes.lock();
         if sandboxes.get(owner).is_some_and(unused) {
@@ -496,22 +499,23 @@ impl KernelDataplane {
     }
 }
 
-/// Nothing is in it, and nobody but the map holds it: it is only ever cloned under the map's lock.
+/// Whether a slot is empty and only the map refers to it. Slots are cloned only under the map's
+/// lock, so the check cannot race.
 fn unused<T>(slot: &Slot<T>) -> bool {
     Arc::strong_count(slot) == 1 && slot.lock().is_none()
 }
 
-/// A sandbox as `ensure_sandbox` has made or changed it.
+/// The result of creating or updating a sandbox.
 struct Ensured {
     sandbox: Sandbox,
-    names: SandboxNames,
-    /// On which others have to learn of it.
+    names: SandboxDns,
+    /// The bridges whose DNS records must be updated.
     bridges: Vec<NetworkId>,
     existed: bool,
 }
 
 fn bridges_of(plan: &SandboxPlan) -> impl Iterator<Item = NetworkId> {
-    plan.bridges.iter().map(|place| place.network.clone())
+    plan.bridges.iter().map(|attachment| attachment.network.clone())
 }
 
 fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
@@ -537,28 +541,28 @@ fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
         (Ok(()), old) => {
             let ensured = Ensured {
                 sandbox: inner.describe(&live),
-                names: inner.names_of(&live),
+                names: inner.sandbox_dns(&live),
                 bridges,
                 existed: old.is_some(),
             };
             *slot = Some(live);
             Ok(ensured)
         }
-        // A container may be running in it: better a part of its network than none.
+        // Keep the sandbox: a container may be running in it, and partial networking beats none.
         (Err(error), Some(old)) => {
             if changed
                 && let Err(undo) = inner
                     .replan(&mut live, old)
                     .and_then(|()| inner.build(&mut live))
             {
-                tracing::warn!(%owner, error = %undo, "undoing a change of a sandbox");
+                tracing::warn!(%owner, error = %undo, "cannot roll back a sandbox update");
             }
             *slot = Some(live);
             Err(error)
         }
         (Err(error), None) => {
-            if let Err(undo) = inner.dismantle(live) {
-                tracing::warn!(%owner, error = %undo, "undoing a sandbox");
+            if let Err(undo) = inner.destroy_sandbox(live) {
+                tracing::warn!(%owner, error = %undo, "cannot remove a partially created sandbox");
             }
             Err(error)
         }

@@ -1,9 +1,10 @@
-//! Load balancing inside a sandbox.
+//! Load balancing of service virtual IPs (VIPs), inside each client's sandbox.
 //!
-//! [`plan`] and [`changes`] are pure: tables in, the wanted balance and the difference out.
-//! [`install`] and [`update`] write it as nftables batches: on the output hook one map finds the
-//! service's chain by its address, the chain takes the backends in turn. Cost does not grow with services
-//! or backends; connections keep the backend they began with. A service without a backend refuses at once.
+//! [`plan`] computes the desired backends from the endpoint tables, and [`changes`] the difference;
+//! both are pure. [`install`] and [`update`] turn the result into nftables batches. On the output
+//! hook, a verdict map selects the VIP's chain, which DNATs to the backends round-robin. The cost
+//! per packet is independent of the number of services and backends. Connections keep their
+//! backend, and a service without backends rejects connections at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,29 +16,29 @@ use super::host::family::{Family, octets};
 use super::host::nft::{Batch, Hook, Nft, TABLE, Value};
 use crate::owner::Owner;
 
-/// Where the containers ask for names.
-pub const NAMES_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// Where the name server really listens, so that port 53 is the container's.
-pub const NAMES_PORT: u16 = 40053;
+/// The address of the embedded DNS server inside each container.
+pub const DNS_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
+/// The DNS server's real port. Queries are DNATed to it, so the container can bind port 53 itself.
+pub const DNS_PORT: u16 = 40053;
 
 const OUTPUT: u32 = 3;
 const VIPS: &str = "vips";
 const SERVED: &str = "served";
 
-/// Virtual address → the addresses that answer, in the order in which they take turns.
+/// The backend addresses of each VIP, in round-robin order.
 pub type Balance = BTreeMap<IpAddr, Vec<IpAddr>>;
 
-/// One step from one balance to another.
+/// A change to one VIP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BalanceChange {
-    /// New backends (none: refuse).
+    /// Sets the VIP's backends; with none, connections are rejected.
     Set(IpAddr, Vec<IpAddr>),
-    /// The service is gone.
+    /// Removes the VIP.
     Remove(IpAddr),
 }
 
-/// The balance that one sandbox should see. Each starts the turn elsewhere, so that
-/// many clients with one request each spread as well.
+/// Computes the backends for one sandbox. Each sandbox gets a different order, so that many clients
+/// with one request each also spread evenly.
 #[must_use]
 pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>) -> Balance {
     let mut balance = Balance::new();
@@ -72,7 +73,7 @@ pub fn plan<'a>(owner: &Owner, views: impl IntoIterator<Item = &'a NetworkView>)
     balance
 }
 
-/// The steps from `old` to `new`.
+/// Returns the changes that turn `old` into `new`.
 #[must_use]
 pub fn changes(old: &Balance, new: &Balance) -> Vec<BalanceChange> {
     let removed = old
@@ -86,7 +87,7 @@ pub fn changes(old: &Balance, new: &Balance) -> Vec<BalanceChange> {
     removed.chain(set).collect()
 }
 
-/// Pairs (virtual address, backend) that `new` no longer has.
+/// Returns the (VIP, backend) pairs that are in `old` but not in `new`.
 #[must_use]
 pub fn withdrawn(old: &Balance, new: &Balance) -> BTreeSet<(IpAddr, IpAddr)> {
     let pairs = |balance: &Balance| -> BTreeSet<_> {
@@ -108,13 +109,13 @@ fn fill_chain(batch: &mut Batch, chain: &str, backends: &[IpAddr]) {
     let values: Vec<Vec<u8>> = backends.iter().map(|addr| octets(*addr)).collect();
     let (map, id) = batch.add_numbered_map(batch.family.address(), &values);
     batch.add_rule(chain, |rule| {
-        rule.next_number(backends.len() as u32)
+        rule.round_robin(backends.len() as u32)
             .look_up((&map, Some(id)))
-            .translate(false);
+            .dnat(false);
     });
 }
 
-/// Everything a sandbox needs for packets of a family, in place of whatever is there.
+/// Returns a batch that replaces a sandbox's load balancing and DNS rules for one address family.
 #[must_use]
 pub fn install(family: Family, balance: &Balance) -> Batch {
     let mut batch = Batch::new(family);
@@ -142,21 +143,21 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
             priority: -100,
         }),
     );
-    if Family::of(NAMES_ADDR) == family {
+    if Family::of(DNS_ADDR) == family {
         for protocol in [libc::IPPROTO_UDP, libc::IPPROTO_TCP] {
             batch.add_rule("balance", |rule| {
-                rule.destination(NAMES_ADDR)
+                rule.destination(DNS_ADDR)
                     .protocol(protocol as u8)
                     .destination_port(53)
-                    .load_target(NAMES_ADDR, Some(NAMES_PORT))
-                    .translate(true);
+                    .load_target(DNS_ADDR, Some(DNS_PORT))
+                    .dnat(true);
             });
         }
     }
     batch.add_rule("balance", |rule| {
         rule.load_destination().jump_by(VIPS);
     });
-    // What still goes to a virtual address after the translation has no backend.
+    // A packet that is still addressed to a VIP after DNAT has no backend.
     batch.add_chain(
         "refuse",
         Some(Hook {
@@ -177,13 +178,13 @@ pub fn install(family: Family, balance: &Balance) -> Batch {
     batch
 }
 
-/// Whether the kernel still has what [`install`] and [`update`] have written, as far as counting tells.
+/// Whether the kernel still has the rules from [`install`] and [`update`], judging by their count.
 pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<bool> {
     let served = balance
         .iter()
         .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
         .count();
-    let fixed = if family == Family::of(NAMES_ADDR) {
+    let fixed = if family == Family::of(DNS_ADDR) {
         5
     } else {
         3
@@ -192,7 +193,7 @@ pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<boo
         && nft.rules(family.number(), TABLE)?.len() == served + fixed)
 }
 
-/// The difference only. `old` must be what [`install`] or `update` left.
+/// Returns a batch with only the changes from `old`, which must be the installed state, to `new`.
 #[must_use]
 pub fn update(family: Family, old: &Balance, new: &Balance) -> Batch {
     let mut batch = Batch::new(family);
@@ -258,7 +259,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     #[expect(clippy::disallowed_methods, reason = "a test")]
-    fn a_new_connection_from_the_port_of_a_stale_one_is_not_forgotten() {
+    fn a_new_flow_that_reuses_a_stale_source_port_keeps_its_conntrack_entry() {
         let test = || {
             nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("it needs root");
             Route::open().unwrap().set_up(1).unwrap();
@@ -268,22 +269,22 @@ mod tests {
             let call = |backend| {
                 let balance = Balance::from([(vip, vec![backend])]);
                 other.commit(install(Family::V4, &balance)).unwrap();
-                other.forget_connections(|_, _, _| true).unwrap();
+                other.delete_connections(|_, _, _| true).unwrap();
                 client.send_to(b"?", (vip, 9)).unwrap();
             };
             call(old);
-            // Between the look at the old connection and its removal.
-            let stale = |_, _, answers| {
+            // The callback runs between the dump of the old entry and its deletion.
+            let stale = |_, _, reply_source| {
                 call(new);
-                answers == old
+                reply_source == old
             };
-            nft.forget_connections(stale).unwrap();
+            nft.delete_connections(stale).unwrap();
             let left = RefCell::new(Vec::new());
-            let note = |_, _, answers| {
-                left.borrow_mut().push(answers);
+            let note = |_, _, reply_source| {
+                left.borrow_mut().push(reply_source);
                 false
             };
-            nft.forget_connections(note).unwrap();
+            nft.delete_connections(note).unwrap();
             assert_eq!(left.take(), [new]);
         };
         std::thread::spawn(test).join().unwrap();

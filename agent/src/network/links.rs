@@ -1,4 +1,4 @@
-//! A sandbox's links to networks of the cluster: their addresses, their routes, and who may call by them.
+//! Connects sandboxes to cluster networks: interfaces, addresses, routes, policy and ingress rules.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,15 +13,16 @@ use super::host::netns::Netns;
 use super::host::route::{Link, NewRoute, VethEnd};
 use super::ingress::{LINK as INGRESS, sandbox as ingress, targets};
 use super::inner::{Inner, no_data_path};
-use super::overlay::{SANDBOX_LINKS, Shape, Underlay, mac_of};
+use super::overlay::{SANDBOX_LINKS, OverlayConfig, Underlay, mac_of};
 use super::sandbox::{LiveSandbox, Routed};
 use super::{NetworkError, NetworkView, failed_to};
 
-/// Every IPv4 host takes packets of this size (RFC 791). One bad path must not cripple a whole network.
+/// The packet size that every IPv4 host accepts (RFC 791). Route MTUs never go below it, so that
+/// one bad path cannot cripple a whole network.
 const IPV4_MTU_MIN: u32 = 576;
 
 impl Inner {
-    /// Gives a sandbox its link to a network, with addresses and routes.
+    /// Creates a sandbox's interface on a network, with addresses and routes.
     pub(super) fn attach_network(
         &self,
         live: &mut LiveSandbox,
@@ -50,10 +51,10 @@ impl Inner {
                     .map_err(failed_to(&step))
             })?,
         };
-        let leads_out = self.router_of(&live.plan) == Some(network);
+        let is_egress = self.router_of(&live.plan) == Some(network);
         let set_up = || {
             if addrs.iter().any(IpAddr::is_ipv6) {
-                // What a container sends to itself takes the first.
+                // Loopback needs IPv6 too, for traffic to the container's own address.
                 sandbox.allow_ipv6(&["lo", &name])?;
             }
             sandbox.route.set_up(link.index)?;
@@ -65,7 +66,7 @@ impl Inner {
                 .iter()
                 .filter_map(|subnet| subnet.pool.as_ref()?.gateway.parse::<IpAddr>().ok());
             let mut routers = gateways
-                .filter(|gateway| leads_out && nets.iter().any(|net| net.contains(gateway)));
+                .filter(|gateway| is_egress && nets.iter().any(|net| net.contains(gateway)));
             routers.try_for_each(|router| {
                 sandbox
                     .route
@@ -102,7 +103,7 @@ impl Inner {
                 format!(" (ip link add {link} link {on} up type vlan id {id})")
             });
             NetworkError::Invalid(format!(
-                "this node has no link {link} for the macvlan network {}: make it{how}, or keep \
+                "this node has no interface {link} for the macvlan network {}: create it{how}, or keep \
                  the service off this node with --constraint",
                 network.name()
             ))
@@ -116,7 +117,7 @@ impl Inner {
                     master: None,
                     group: SANDBOX_LINKS,
                 };
-                // Older kernels look for the name among the host's links.
+                // Use a temporary name: older kernels check it against the host's interfaces.
                 let passing = VethEnd {
                     name: "swarm-new",
                     ..end
@@ -142,24 +143,24 @@ impl Inner {
             }
             io::Result::Ok(sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
         };
-        plug().map_err(failed_to(format!("make a macvlan link on {}", parent.name)))
+        plug().map_err(failed_to(format!("create a macvlan interface on {}", parent.name)))
     }
 
-    /// Gives a sandbox a route to each subnet of a network. A narrow path lowers the MTU of the routes, not of the link, which
-    /// must go on taking what nodes with wider paths send.
+    /// Adds a sandbox's routes to each subnet of a network. A low path MTU is set on the routes,
+    /// not on the interface, which must still accept larger packets from other nodes.
     pub(super) fn route(&self, live: &mut LiveSandbox, network: &NetworkId) -> io::Result<()> {
         let underlay = *self.underlay.lock();
         let (Some(view), Some(underlay)) = (self.view(network), underlay) else {
             return Ok(());
         };
-        let mtu = Shape::parse(&view, underlay).map_err(io::Error::other)?.mtu;
-        // Somebody may have asked for more than this node's link carries.
-        let room = Some(underlay.of(&view.network).room())
-            .filter(|room| view.network.kind() == Driver::Overlay && *room < mtu);
+        let mtu = OverlayConfig::parse(&view, underlay).map_err(io::Error::other)?.mtu;
+        // The configured MTU may exceed what this node's underlay can carry.
+        let max_payload = Some(underlay.of(&view.network).max_payload())
+            .filter(|max_payload| view.network.kind() == Driver::Overlay && *max_payload < mtu);
         let wanted = Routed {
             subnets: view.network.cidrs().collect(),
             mtu,
-            path_mtu: self.path_mtu(network).into_iter().chain(room).min(),
+            path_mtu: self.path_mtu(network).into_iter().chain(max_payload).min(),
             written: true,
         };
         if live.routed.get(network) == Some(&wanted) {
@@ -173,11 +174,12 @@ impl Inner {
             },
         );
         if view.network.is(NetworkSpec::is_encrypted) {
-            // Without its link, the container would send these packets by its way out, in the clear.
+            // Otherwise, if the interface disappears, packets would take the default route
+            // unencrypted.
             wanted
                 .subnets
                 .iter()
-                .try_for_each(|subnet| live.netns.route.set_dead_end(*subnet, true))?;
+                .try_for_each(|subnet| live.netns.route.set_unreachable_route(*subnet, true))?;
         }
         let name = live.overlay_link(network)?;
         let route = &live.netns.route;
@@ -199,7 +201,7 @@ impl Inner {
                 .filter(|subnet| subnet.addr().is_ipv4() == ipv4)
             {
                 let (source, connected) = (ipv4.then_some(own.addr()), destination == own.trunc());
-                // What an earlier process has measured stays until this one knows better.
+                // Keep a previous process's route MTU until this process has measured the path.
                 route.write_route(
                     NewRoute {
                         link,
@@ -217,32 +219,32 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes the rules of a sandbox what the policies of its networks say.
+    /// Syncs a sandbox's filter rules with the policies of its networks.
     pub(super) fn filter(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let Some(views) = self.views_of(&live.plan) else {
             return Ok(());
         };
         let views: Vec<&NetworkView> = views.iter().map(AsRef::as_ref).collect();
         live.set_filters(&views).map_err(failed_to(format!(
-            "write who may call {}",
+            "install the network policy of {}",
             live.plan.spec.owner.in_words()
         )))
     }
 
-    /// Has a sandbox follow a network: its subnets, its paths, its policy.
+    /// Syncs a sandbox with a network's subnets, path MTU and policy.
     pub(super) fn follow(
         &self,
         live: &mut LiveSandbox,
         network: &NetworkId,
     ) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
-        // A container may have changed its own link. That must not hold up the others, and the checks name it.
+        // The container may have changed its own interface. Carry on; the audit reports the fault.
         if let Err(error) = self.route(live, network) {
             tracing::warn!(%owner, %network, %error, "cannot write the routes of a sandbox");
         }
         self.filter(live)?;
         let ipv6 = self.ipv6_of(&live.plan);
-        // When a sandbox is adopted, nobody knows yet which of its addresses are routed.
+        // At adoption the table was missing, so it was unknown which addresses are routed.
         if self
             .ipv6
             .lock()
@@ -255,7 +257,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Gives a published task its place on the ingress network.
+    /// Attaches a published task to the ingress network.
     pub(super) fn attach_ingress(
         &self,
         live: &mut LiveSandbox,
@@ -283,7 +285,7 @@ impl Inner {
         self.open_ports(live)
     }
 
-    /// Lets those ports of a published task be reached that are published now.
+    /// Opens exactly the currently published ports of a task to ingress traffic.
     pub(super) fn open_ports(&self, live: &mut LiveSandbox) -> Result<(), NetworkError> {
         let Some((network, addr)) = &live.plan.ingress else {
             return Ok(());
@@ -308,7 +310,7 @@ impl Inner {
     }
 }
 
-/// For each family that a task is published in: its address on the ingress network, and that on the gateway bridge.
+/// Returns a task's (ingress address, gateway bridge address) for each family it is published in.
 fn published_at(
     live: &LiveSandbox,
     view: &NetworkView,

@@ -1,12 +1,13 @@
-//! The ways to the other nodes: one mesh for all plain networks, one for all encrypted ones.
+//! Probes the paths to other nodes, with one mesh for unencrypted networks and one for encrypted.
 //!
-//! Each is a namespace in which every node has its [mesh address](swarm_proto::network::mesh_addr) and answers pings. The
-//! encrypted mesh carries its networks ([`super::tunnel`]). The plain one is a VXLAN device for probes only, which take the
-//! same way as containers' packets and disturb no container. Both are there only while a network needs them.
+//! A mesh is a namespace in which each node has a [mesh address](swarm_proto::network::mesh_addr)
+//! and replies to pings. The encrypted mesh also carries its networks' traffic
+//! ([`super::tunnel`]). The plain mesh is a VXLAN device for probes only; they take the same path
+//! as container traffic without touching a container. A mesh exists only while a network needs it.
 
 mod path;
 mod peers;
-mod words;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,19 +32,19 @@ use super::overlay::{Underlay, mac_of};
 use super::tunnel::{Tunnel, Wanted};
 use crate::timing::PROBE_MAX;
 
-/// The link of the plain mesh.
+/// The VXLAN interface of the plain mesh.
 const PROBES: &str = "swarm-probes";
-/// Packets in one round. When many paths fail at once, some wait for the next.
+/// Maximum probes per round. If many paths fail at once, some wait for the next round.
 const ROUND_MAX: usize = 2048;
 
-/// One of the two.
+/// The namespace and the peers of one mesh.
 #[derive(Debug)]
 struct Mesh {
     file: PathBuf,
     netns: Option<Netns>,
     peers: Peers,
-    /// Why it could not be built, the last time.
-    trouble: Option<String>,
+    /// The error of the last attempt to build the mesh.
+    last_error: Option<String>,
 }
 
 impl Mesh {
@@ -52,45 +53,45 @@ impl Mesh {
             netns: Netns::open(&file)?,
             file,
             peers: Peers::default(),
-            trouble: None,
+            last_error: None,
         })
     }
 
-    /// Makes the namespace if it is not there, and has `fill` make the rest.
+    /// Creates the namespace if needed, and runs `fill` to configure it.
     fn build(&mut self, fill: impl FnOnce(&Netns, &Peers) -> io::Result<()>) -> io::Result<()> {
         let netns = match self.netns.take() {
             Some(netns) => netns,
             None => Netns::create(&self.file, |_| {
                 netns::forbid_ipv6();
-                // Inherited from the host. No peer is to reach another through this node.
+                // Forwarding is inherited from the host. Peers must not route through this node.
                 netns::sysctl("ipv4/ip_forward", "0")
             })?,
         };
-        let built = netns.keep().and_then(|_| fill(&netns, &self.peers));
+        let built = netns.restore_mount().and_then(|_| fill(&netns, &self.peers));
         self.netns = Some(netns);
-        self.trouble = built.as_ref().err().map(ToString::to_string);
+        self.last_error = built.as_ref().err().map(ToString::to_string);
         built
     }
 
     fn remove(&mut self) -> io::Result<()> {
-        self.trouble = None;
+        self.last_error = None;
         self.netns.take().map_or(Ok(()), Netns::destroy)
     }
 }
 
-/// Both meshes.
+/// The plain and the encrypted mesh.
 #[derive(Debug)]
 pub(super) struct Meshes {
-    /// Sockets of their own, so that nobody waits for them.
+    /// Separate sockets in the host's namespace, so that mesh work does not block other users.
     host: Host,
     plain: Mesh,
     encrypted: Mesh,
     pub tunnel: Tunnel,
     /// The highest `key_generation` of the networks.
     generation: u64,
-    /// Networks that an earlier process has built, and whose tables are yet to come. Nothing is removed meanwhile.
+    /// Adopted networks whose tables have not arrived yet. No peer is removed while there are any.
     pub adopted: BTreeSet<NetworkId>,
-    /// All such networks are known.
+    /// Whether `adopted` is complete, because `reconcile` has run.
     pub reconciled: bool,
 }
 
@@ -98,16 +99,16 @@ pub(super) struct Meshes {
 pub(super) struct Round {
     encrypted: bool,
     netns: OwnedFd,
-    /// The largest packet of a container, and what a probe has more.
+    /// The largest container packet in bytes; `more` is the overhead that a probe adds to it.
     full: u32,
     more: u32,
-    /// The sizes for each node.
+    /// The probe sizes for each node.
     sizes: Vec<(Ipv4Addr, Vec<u32>)>,
     answers: Vec<Option<Duration>>,
 }
 
 impl Round {
-    /// Sends them, and waits for the answers.
+    /// Sends the probes and waits for the replies.
     pub fn run(mut self) -> io::Result<Self> {
         let probes = self.sizes.iter().flat_map(|(addr, sizes)| {
             sizes
@@ -123,7 +124,7 @@ impl Round {
 }
 
 impl Meshes {
-    /// Adopts what is in `dir`, which only root may enter.
+    /// Adopts the meshes in `dir`, which must be accessible only to root.
     pub fn open(dir: &Path, host: Host, exe: PathBuf) -> io::Result<Self> {
         Ok(Self {
             host,
@@ -136,7 +137,7 @@ impl Meshes {
         })
     }
 
-    /// The port that an earlier process has used for plain networks.
+    /// Returns the VXLAN port that a previous process used for unencrypted networks.
     pub fn vxlan_port(&self) -> Option<u16> {
         Some(
             self.plain
@@ -150,8 +151,8 @@ impl Meshes {
         )
     }
 
-    /// Takes in the table of a network that is built here. For an encrypted one the tunnel is made, and follows the table's keys.
-    /// Returns the namespace that its VXLAN packets must leave from.
+    /// Registers the table of a network that exists on this node. For an encrypted network, syncs
+    /// the tunnel with the table's keys. Returns the namespace that its VXLAN packets must leave.
     pub fn join(&mut self, view: &NetworkView, underlay: Underlay) -> io::Result<&Route> {
         self.adopted.remove(view.network.id.as_str());
         if !view.network.is(NetworkSpec::is_encrypted) {
@@ -176,7 +177,7 @@ impl Meshes {
             .route)
     }
 
-    /// A network is no longer built here.
+    /// Unregisters a network that was removed from this node.
     pub fn leave(&mut self, network: &NetworkId) -> io::Result<()> {
         self.adopted.remove(network);
         self.plain.peers.remove(network);
@@ -200,7 +201,7 @@ impl Meshes {
         Ok(())
     }
 
-    /// Those that are built here.
+    /// Returns the encrypted networks that exist on this node.
     pub fn encrypted_networks(&self) -> impl Iterator<Item = &NetworkId> {
         self.encrypted.peers.networks()
     }
@@ -209,19 +210,19 @@ impl Meshes {
         self.encrypted_networks().next().is_some()
     }
 
-    /// Makes the WireGuard device what the tables say, and learns who was heard.
+    /// Syncs the WireGuard device with the tables, and reads back the handshake state.
     pub fn sync_tunnel(&mut self, underlay: Underlay) -> io::Result<()> {
         if !self.has_tunnel() {
             return Ok(());
         }
         self.encrypted.build(|netns, peers| {
             let wanted = peers.all.iter().filter_map(|(addr, (peer, path))| {
-                let silent = path.is_broken() && peers.shared(*addr).next().is_some();
+                let unresponsive = path.is_broken() && peers.shared(*addr).next().is_some();
                 Some(Wanted {
                     addr: *addr,
                     key: peer.key?,
                     endpoints: &peer.endpoints,
-                    silent,
+                    unresponsive,
                 })
             });
             self.tunnel.sync(
@@ -235,14 +236,14 @@ impl Meshes {
         })
     }
 
-    /// Makes the device for probes what the tables say.
+    /// Syncs the VXLAN probe device with the tables.
     fn sync_plain(&mut self, underlay: Underlay) -> io::Result<()> {
         if self.plain.peers.all.is_empty() {
             return Ok(());
         }
         self.plain.build(|netns, peers| {
             let route = &netns.route;
-            // Networks get their numbers from the other end.
+            // Network VNIs are allocated upwards from the low end, so the highest one is free.
             let vxlan = Vxlan {
                 vni: VNI_MAX,
                 local: underlay.addr,
@@ -252,12 +253,12 @@ impl Meshes {
             let found = route
                 .link(PROBES)?
                 .map(|link| (link.vxlan, link.mtu, link.mac, link.up));
-            let is_right = found == Some((Some(vxlan), underlay.room(), Some(own), true));
+            let is_right = found == Some((Some(vxlan), underlay.max_payload(), Some(own), true));
             if !is_right {
                 route.remove_link(PROBES)?;
                 self.host
                     .route
-                    .add_vxlan(PROBES, vxlan, underlay.room(), netns.fd())?;
+                    .add_vxlan(PROBES, vxlan, underlay.max_payload(), netns.fd())?;
             }
             let link = route.link(PROBES)?.ok_or(io::ErrorKind::NotFound)?.index;
             if !is_right {
@@ -288,15 +289,15 @@ impl Meshes {
         })
     }
 
-    /// Mesh addresses of the nodes with which there was no handshake yet.
-    pub fn unheard(&self) -> BTreeSet<String> {
+    /// Returns the mesh addresses of the nodes with no WireGuard handshake yet.
+    pub fn without_handshake(&self) -> BTreeSet<String> {
         let all = self.encrypted.peers.all.keys();
-        all.filter(|addr| self.tunnel.dialer.heard_at(**addr).is_none())
+        all.filter(|addr| self.tunnel.dialer.last_endpoint(**addr).is_none())
             .map(ToString::to_string)
             .collect()
     }
 
-    /// A first handshake with a node that serves is under way.
+    /// Whether a first handshake with a probed node is in progress.
     pub fn awaits_handshake(&self) -> bool {
         self.encrypted
             .peers
@@ -304,28 +305,28 @@ impl Meshes {
             .any(|(addr, ..)| self.tunnel.dialer.awaits(addr, Instant::now()))
     }
 
-    /// What to send now. `hurry`: to every node, also if it is not its turn.
-    pub fn begin_round(&mut self, underlay: Underlay, hurry: bool) -> io::Result<Vec<Round>> {
+    /// Plans one probe round per mesh. With `probe_now`, probes every node even if it is not due.
+    pub fn begin_round(&mut self, underlay: Underlay, probe_now: bool) -> io::Result<Vec<Round>> {
         self.tidy()?;
-        // It is told among the hops.
+        // `hops` reports a failure.
         let _ = self.sync_plain(underlay);
         let mut rounds = Vec::new();
         for (encrypted, mesh) in [(false, &mut self.plain), (true, &mut self.encrypted)] {
-            let (Some(netns), None) = (&mesh.netns, &mesh.trouble) else {
+            let (Some(netns), None) = (&mesh.netns, &mesh.last_error) else {
                 continue;
             };
             let inside = underlay.in_tunnel();
-            // In the tunnel a probe has no VXLAN around it.
+            // Tunnel probes are not VXLAN-encapsulated, so pad them by the VXLAN overhead.
             let (full, more) = if encrypted {
-                (inside.room(), inside.mtu - inside.room())
+                (inside.max_payload(), inside.mtu - inside.max_payload())
             } else {
-                (underlay.room(), 0)
+                (underlay.max_payload(), 0)
             };
-            if hurry {
+            if probe_now {
                 mesh.peers
                     .all
                     .values_mut()
-                    .for_each(|(_, path)| path.hurry());
+                    .for_each(|(_, path)| path.probe_now());
             }
             let mut count = 0;
             let sizes = mesh
@@ -349,7 +350,7 @@ impl Meshes {
         Ok(rounds)
     }
 
-    /// Takes in the answers.
+    /// Records the replies of a round.
     pub fn end_round(&mut self, round: Round) {
         let mesh = if round.encrypted {
             &mut self.encrypted
@@ -370,35 +371,35 @@ impl Meshes {
         }
     }
 
-    /// More rounds are needed to say how some path is.
-    pub fn is_in_doubt(&self) -> bool {
+    /// Whether some path needs more rounds for a result.
+    pub fn is_undecided(&self) -> bool {
         self.plain
             .peers
             .probed()
             .chain(self.encrypted.peers.probed())
-            .any(|(.., path)| path.is_in_doubt())
+            .any(|(.., path)| path.is_undecided())
     }
 
     /// See [`Peers::mtus`].
     pub fn mtus(&self, underlay: Underlay) -> impl Iterator<Item = (NetworkId, u32)> {
         self.plain
             .peers
-            .mtus(underlay.room())
-            .chain(self.encrypted.peers.mtus(underlay.in_tunnel().room()))
+            .mtus(underlay.max_payload())
+            .chain(self.encrypted.peers.mtus(underlay.in_tunnel().max_payload()))
     }
 
-    /// How each other node is reached.
+    /// Reports the state of the path to each other node.
     pub fn hops(&self, underlay: Underlay) -> Vec<Hop> {
         let mut all = Vec::new();
         for (tunnel, mesh) in [(None, &self.plain), (Some(&self.tunnel), &self.encrypted)] {
-            if let Some(trouble) = &mesh.trouble {
+            if let Some(last_error) = &mesh.last_error {
                 let (kind, what, port) = match tunnel {
                     Some(_) => (HopKind::Encryption, "WireGuard", tunnel_port(underlay.port)),
-                    None => (HopKind::Path, "the device for probes", underlay.port),
+                    None => (HopKind::Path, "the VXLAN probe device", underlay.port),
                 };
                 let hop = kind.broken(
-                    format!("{what} cannot be set up: {trouble}"),
-                    format!("does another program have UDP port {port}? `ss -ulpn`"),
+                    format!("{what} cannot be set up: {last_error}"),
+                    format!("check whether another program uses UDP port {port}: `ss -ulpn`"),
                 );
                 all.push(Hop {
                     network_ids: mesh.peers.networks().map(ToString::to_string).collect(),
@@ -408,15 +409,15 @@ impl Meshes {
             }
             for (addr, peer, path) in mesh.peers.probed() {
                 let hops = match tunnel {
-                    Some(tunnel) => words::encrypted(
+                    Some(tunnel) => report::encrypted(
                         peer,
                         path,
                         underlay,
-                        tunnel.dialer.heard_at(addr),
+                        tunnel.dialer.last_endpoint(addr),
                         tunnel.in_kernel,
                     ),
                     None => {
-                        words::plain(peer, path, underlay, || self.host.route.way_to(peer.vtep))
+                        report::plain(peer, path, underlay, || self.host.route.lookup_route(peer.vtep))
                     }
                 };
                 let shared: Vec<String> =

@@ -1,9 +1,10 @@
-//! Overlay networks: what their forwarding must hold, and the namespace that holds it.
+//! VXLAN overlay networks on this node.
 //!
-//! [`Forwarding::plan`] and [`Forwarding::changes`] are pure. An [`Overlay`] is one network on this node:
-//! a namespace with a bridge and one VXLAN device per subnet. Where a frame goes is known from the endpoint
-//! table alone: nothing is learned, nothing flooded, and the address questions of containers are
-//! answered by the device itself and never leave the node.
+//! An [`Overlay`] is a namespace with a bridge and one VXLAN device per subnet. All forwarding
+//! entries come from the endpoint table ([`forwarding`]), so there is no MAC learning and no
+//! flooding. The VXLAN device answers containers' ARP and NDP requests, which never leave the node.
+
+mod forwarding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,24 +18,28 @@ use swarm_proto::NetworkId;
 use swarm_proto::network::{Driver, IPV6_MTU_MIN};
 use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec};
 
+pub use self::forwarding::Forwarding;
+use self::forwarding::Step;
 use super::host::family::Family;
 use super::host::netlink;
 use super::host::netns::{self, Netns};
 use super::host::route::{Link, Mac, Route, VethEnd, Vxlan};
-use super::shortcut::Shortcut;
+use super::fast_path::FastPath;
 use super::{NetworkError, NetworkView};
 use crate::owner::Owner;
 
 const BRIDGE: &str = "br0";
-/// Group of the links in a sandbox.
+/// The interface group of a sandbox's interfaces, so that one request removes them all.
 pub const SANDBOX_LINKS: u32 = 42;
-/// What VXLAN adds to a packet, without the header of IP.
+/// VXLAN overhead in bytes, excluding the outer IP header.
 const OVERHEAD: u32 = 30;
-/// What WireGuard adds, with the header of IPv6: a peer may be reached over either family.
+/// WireGuard overhead in bytes. It assumes an IPv6 header, because a peer may use either family.
 const WIREGUARD_OVERHEAD: u32 = 80;
 
-/// `02:42:` and the four bytes of the address. For IPv6 `06:` and its last five, mixed with a digest of the others, since
-/// the subnets of a network count alike.
+/// Derives an endpoint's MAC address from its IP address.
+///
+/// For IPv4 it is `02:42:` and the four address bytes. For IPv6 it is `06:` and the last five bytes
+/// XORed with a hash of the others, because a network's subnets use the same host numbers.
 #[must_use]
 pub fn mac_of(addr: IpAddr) -> Mac {
     match addr {
@@ -56,34 +61,34 @@ pub fn mac_of(addr: IpAddr) -> Mac {
     }
 }
 
-/// "02:42:0a:00:01:02"
+/// Formats a MAC address as "02:42:0a:00:01:02".
 pub fn mac_text(mac: Mac) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// An endpoint's first address without the prefix length.
+/// Returns an endpoint's primary address without the prefix length.
 #[must_use]
 pub fn endpoint_addr(endpoint: &EndpointEntry) -> Option<IpAddr> {
     endpoint.addr.split('/').next()?.parse().ok()
 }
 
-/// Where the packets to other nodes leave from.
+/// The host interface, address and port that carry traffic to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Underlay {
     /// The data-path address.
     pub addr: IpAddr,
-    /// UDP port.
+    /// The VXLAN UDP port.
     pub port: u16,
-    /// Number of the link that has the address.
+    /// The index of the interface that has the address.
     pub link: u32,
-    /// Of that link.
+    /// The MTU of that interface.
     pub mtu: u32,
     /// The node's address inside tunnels.
     pub mesh: Ipv4Addr,
 }
 
 impl Underlay {
-    /// What encrypted networks stand on.
+    /// Returns the underlay of encrypted networks, which is the inside of the WireGuard tunnel.
     #[must_use]
     pub fn in_tunnel(self) -> Self {
         Self {
@@ -93,7 +98,7 @@ impl Underlay {
         }
     }
 
-    /// What this network stands on.
+    /// Returns the underlay that `network` uses.
     #[must_use]
     pub fn of(self, network: &Network) -> Self {
         if network.is(NetworkSpec::is_encrypted) {
@@ -103,140 +108,29 @@ impl Underlay {
         }
     }
 
-    /// The largest packet of a container that fits through it.
+    /// Returns the largest container packet that fits after VXLAN encapsulation, in bytes.
     #[must_use]
-    pub fn room(self) -> u32 {
+    pub fn max_payload(self) -> u32 {
         self.mtu
             .saturating_sub(OVERHEAD + Family::of(self.addr).header())
     }
 }
 
-/// Where the endpoints on other nodes are: (VNI, address) → node and Ethernet address. This is both the neighbours and the
-/// forwarding table. An endpoint's Ethernet address follows from its first address.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forwarding(BTreeMap<(u32, IpAddr), (IpAddr, Mac)>);
-
-/// One step from one forwarding to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// The endpoint is behind this tunnel address (now).
-    Set {
-        /// Network number.
-        vni: u32,
-        /// The endpoint.
-        addr: IpAddr,
-        /// The node.
-        vtep: IpAddr,
-        /// Of the endpoint.
-        mac: Mac,
-    },
-    /// The endpoint is gone, or has moved to this node.
-    Remove {
-        /// Network number.
-        vni: u32,
-        /// The endpoint.
-        addr: IpAddr,
-    },
-}
-
-impl Forwarding {
-    /// What the table says, for the node with this tunnel address. While an address passes from one task
-    /// to another, two rows may name it: the one that is not being stopped counts, and removing
-    /// the other changes nothing. An address that any live row places here is never sent elsewhere.
-    #[must_use]
-    pub fn plan<'a>(endpoints: impl IntoIterator<Item = &'a EndpointEntry>, here: IpAddr) -> Self {
-        // The Ethernet address goes with the first address, so a row that loses that one loses all.
-        let mut best = BTreeMap::new();
-        for endpoint in endpoints {
-            let (Some(addr), Ok(vtep)) = (endpoint_addr(endpoint), endpoint.vtep.parse()) else {
-                continue;
-            };
-            // A tunnel has both ends in one family.
-            if Family::of(vtep) != Family::of(here) {
-                continue;
-            }
-            let rank = (!endpoint.draining, endpoint.ready);
-            let found = (rank, vtep, endpoint);
-            let row = best.entry((endpoint.vni, addr)).or_insert(found);
-            if rank > row.0 {
-                *row = found;
-            }
-        }
-        // The better row comes later, and counts where two have the same second address.
-        let mut rows: Vec<_> = best.into_iter().collect();
-        rows.sort_by_key(|(_, (rank, ..))| *rank);
-        let mut ways = BTreeMap::new();
-        for ((vni, first), (_, vtep, endpoint)) in rows {
-            ways.extend(
-                endpoint
-                    .addrs()
-                    .map(|addr| ((vni, addr), (vtep, mac_of(first)))),
-            );
-        }
-        ways.retain(|_, (vtep, _)| *vtep != here);
-        Self(ways)
-    }
-
-    /// Without IPv6. Rows of the ingress network have such addresses, and nobody there asks for neighbours.
-    #[must_use]
-    pub fn of_ipv4(mut self) -> Self {
-        self.0.retain(|(_, addr), _| addr.is_ipv4());
-        self
-    }
-
-    /// The steps from this to `new`: removals first.
-    #[must_use]
-    pub fn changes(&self, new: &Self) -> Vec<Step> {
-        let removed = self
-            .0
-            .keys()
-            .filter(|place| !new.0.contains_key(place))
-            .map(|&(vni, addr)| Step::Remove { vni, addr });
-        let set = new
-            .0
-            .iter()
-            .filter(|(place, vtep)| self.0.get(place) != Some(vtep))
-            .map(|(&(vni, addr), &(vtep, mac))| Step::Set {
-                vni,
-                addr,
-                vtep,
-                mac,
-            });
-        removed.chain(set).collect()
-    }
-
-    fn take(&mut self, step: Step) {
-        match step {
-            Step::Set {
-                vni,
-                addr,
-                vtep,
-                mac,
-            } => {
-                self.0.insert((vni, addr), (vtep, mac));
-            }
-            Step::Remove { vni, addr } => {
-                self.0.remove(&(vni, addr));
-            }
-        }
-    }
-}
-
-/// What must be built for a network, checked.
+/// The validated parameters of a network's devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct OverlayConfig {
     /// The network.
     pub id: NetworkId,
-    /// One VXLAN device each.
+    /// The VNIs, each of which gets a VXLAN device.
     pub vnis: Vec<u32>,
-    /// Its endpoints have IPv6 addresses.
+    /// Whether endpoints have IPv6 addresses.
     pub ipv6: bool,
-    /// Of bridge, VXLAN devices and endpoints.
+    /// The MTU of the bridge, the VXLAN devices and the endpoints.
     pub mtu: u32,
 }
 
-impl Shape {
-    /// Checks what the managers sent, before the kernel is touched.
+impl OverlayConfig {
+    /// Validates a network from the managers, before any change to the kernel.
     pub fn parse(view: &NetworkView, underlay: Underlay) -> Result<Self, NetworkError> {
         let network = &view.network;
         let wrong = |what: String| NetworkError::Invalid(format!("network {}: {what}", network.id));
@@ -245,9 +139,9 @@ impl Shape {
             let subnet = state.pool.as_ref().map_or("", |pool| pool.subnet.as_str());
             let subnet: IpNet = subnet
                 .parse()
-                .map_err(|_| wrong(format!("{subnet:?} is no subnet")))?;
+                .map_err(|_| wrong(format!("invalid subnet {subnet:?}")))?;
             if state.vni == 0 || state.vni >= 1 << 24 {
-                return Err(wrong(format!("{} is no VXLAN network number", state.vni)));
+                return Err(wrong(format!("invalid VNI {}", state.vni)));
             }
             segments.push((state.vni, subnet.addr().is_ipv6()));
         }
@@ -255,18 +149,18 @@ impl Shape {
             return Err(wrong("it has no subnet".to_owned()));
         }
         let ipv6 = segments.iter().any(|(_, ipv6)| *ipv6);
-        // Both addresses of an endpoint go by the device of its first one.
+        // Both addresses of a dual-stack endpoint use the VXLAN device of its primary address.
         let first = segments.iter().map(|(_, ipv6)| *ipv6).min();
         segments.retain(|(_, ipv6)| Some(*ipv6) == first && network.kind() == Driver::Overlay);
         let mtu = match (network.mtu, network.kind()) {
-            // Where IPv6's least does not fit, the outer packets go in fragments.
-            (0, Driver::Overlay) if ipv6 => underlay.of(network).room().max(IPV6_MTU_MIN),
-            (0, Driver::Overlay) => underlay.of(network).room(),
+            // If the IPv6 minimum MTU does not fit, the outer packets are fragmented.
+            (0, Driver::Overlay) if ipv6 => underlay.of(network).max_payload().max(IPV6_MTU_MIN),
+            (0, Driver::Overlay) => underlay.of(network).max_payload(),
             (0, _) => underlay.mtu,
             (mtu, _) => mtu,
         };
         if !(68..=65535).contains(&mtu) {
-            return Err(wrong(format!("{mtu} bytes is no usable packet size")));
+            return Err(wrong(format!("invalid MTU {mtu}: use 68 to 65535 bytes")));
         }
         Ok(Self {
             id: network.id.clone().into(),
@@ -277,7 +171,7 @@ impl Shape {
     }
 }
 
-/// The first characters of an identifier, for names of links and files.
+/// Returns the first 12 characters of an ID, for interface and file names.
 #[must_use]
 pub fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
@@ -287,37 +181,37 @@ fn vxlan_name(vni: u32) -> String {
     format!("vx{vni:06x}")
 }
 
-/// Name of the bridge's port for a sandbox.
+/// Returns the name of a sandbox's port on the overlay bridge.
 fn port_name(owner: &Owner) -> String {
     format!("p{}", short(owner.as_str()))
 }
 
-/// One network in this node's kernel.
+/// The kernel state of one overlay network on this node.
 #[derive(Debug)]
 pub struct Overlay {
     netns: Netns,
     bridge: u32,
     mtu: u32,
-    /// VNI → link, and what it was made with.
+    /// The interface index and parameters of each VXLAN device, by VNI.
     devices: BTreeMap<u32, (u32, Vxlan)>,
     forwarding: Forwarding,
-    shortcut: Shortcut,
-    /// Ports that have a program of this process, by name: their number, and whether it checks senders.
-    wired: BTreeMap<String, (u32, bool)>,
-    /// Senders are to be checked.
-    guarded: bool,
-    /// Whose sandboxes are attached to it, and their addresses.
+    fast_path: FastPath,
+    /// Ports with an eBPF program from this process, by name: (index, anti-spoofing enabled).
+    programs: BTreeMap<String, (u32, bool)>,
+    /// Whether container ports must drop frames with a spoofed source address.
+    anti_spoofing: bool,
+    /// The attached sandboxes and their addresses.
     pub users: BTreeMap<Owner, Vec<IpAddr>>,
 }
 
 impl Overlay {
-    /// Makes the namespace with its bridge, or adopts it with whatever is in it.
+    /// Creates the namespace with its bridge, or adopts an existing one with its contents.
     pub fn open_or_create(path: &Path) -> io::Result<Self> {
         if let Some(overlay) = Self::open(path)? {
             return Ok(overlay);
         }
         let netns = Netns::create(path, |route| {
-            quiet();
+            disable_ip_stack();
             route.add_bridge(BRIDGE, 1500, None)
         })?;
         let adopted = Self::adopt(netns);
@@ -327,7 +221,7 @@ impl Overlay {
         adopted
     }
 
-    /// Adopts one that is there; `None` if there is none that could be used.
+    /// Adopts an existing overlay; `None` if the namespace or its bridge is missing.
     pub fn open(path: &Path) -> io::Result<Option<Self>> {
         match Netns::open(path)? {
             Some(netns) if netns.route.link(BRIDGE)?.is_some() => Self::adopt(netns).map(Some),
@@ -341,22 +235,23 @@ impl Overlay {
             mtu: 0,
             devices: BTreeMap::new(),
             forwarding: Forwarding::default(),
-            shortcut: Shortcut::new(),
-            wired: BTreeMap::new(),
-            guarded: false,
+            fast_path: FastPath::new(),
+            programs: BTreeMap::new(),
+            anti_spoofing: false,
             users: BTreeMap::new(),
             netns,
         };
         overlay.read_back()?;
-        for (mac, port) in overlay.netns.route.stations()? {
+        for (mac, port) in overlay.netns.route.bridge_fdb()? {
             let near = overlay.devices.values().all(|(link, _)| *link != port);
-            overlay.shortcut.set(mac, port, near);
+            overlay.fast_path.set(mac, port, near);
         }
         Ok(overlay)
     }
 
-    /// Goes by the kernel from now on, and puts links that are down or off the bridge back. Returns what somebody else has
-    /// changed, as "the link … was removed". [`Overlay::ensure_devices`] and [`Overlay::forward`] put the rest back.
+    /// Reloads the cached state from the kernel, and restores interfaces that are down or detached
+    /// from the bridge. Returns descriptions of external changes, such as "the link … was removed".
+    /// [`Overlay::ensure_devices`] and [`Overlay::forward`] repair the rest.
     pub fn read_back(&mut self) -> io::Result<Vec<String>> {
         let route = &self.netns.route;
         let mut changed = Vec::new();
@@ -378,7 +273,7 @@ impl Overlay {
             route.enslave(link.index, bridge.index)?;
             route.stop_learning(link.index)?;
             changed.push(format!(
-                "the link {} was down, or off its bridge",
+                "the link {} was down or detached from its bridge",
                 link.name
             ));
         }
@@ -388,7 +283,7 @@ impl Overlay {
         let before = std::mem::replace(&mut self.devices, devices.collect());
         let gone = before.keys().filter(|vni| !self.devices.contains_key(vni));
         changed.extend(gone.map(|vni| format!("the link {} was removed", vxlan_name(*vni))));
-        let before = std::mem::replace(&mut self.forwarding, observe(route, &self.devices)?);
+        let before = std::mem::replace(&mut self.forwarding, read_forwarding(route, &self.devices)?);
         changed.extend(
             self.forwarding
                 .changes(&before)
@@ -398,16 +293,16 @@ impl Overlay {
                         format!("the forwarding entry (FDB) of {addr} was missing or wrong")
                     }
                     Step::Remove { addr, .. } => format!(
-                        "there was a forwarding entry (FDB) of {addr}, which is on no other node"
+                        "there was a stale forwarding entry (FDB) of {addr}, which no other node has"
                     ),
                 }),
         );
         Ok(changed)
     }
 
-    /// Gives each port its program. `guarded`: nobody may send under another's address.
-    pub fn wire(&mut self, guarded: bool) -> io::Result<()> {
-        self.guarded = guarded;
+    /// Attaches the eBPF program to each port. With `anti_spoofing`, it drops spoofed frames.
+    pub fn attach_programs(&mut self, anti_spoofing: bool) -> io::Result<()> {
+        self.anti_spoofing = anti_spoofing;
         let devices = self.devices.keys().map(|vni| (vxlan_name(*vni), None));
         let users = self
             .users
@@ -415,35 +310,36 @@ impl Overlay {
             .map(|(owner, addrs)| (port_name(owner), Some(addrs.as_slice())));
         for (name, addrs) in devices.chain(users) {
             if self
-                .wired
+                .programs
                 .get(&name)
-                .is_some_and(|(_, checks)| *checks == guarded)
+                .is_some_and(|(_, checks)| *checks == anti_spoofing)
             {
                 continue;
             }
-            // Its sandbox may be going just now.
+            // The sandbox may be in the middle of its removal.
             let Some(link) = self.netns.route.link(&name)? else {
                 continue;
             };
-            self.shortcut.attach(
+            self.fast_path.attach(
                 &self.netns.route,
                 link.index,
                 addrs.is_some(),
-                addrs.filter(|_| guarded),
+                addrs.filter(|_| anti_spoofing),
             )?;
-            self.wired.insert(name, (link.index, guarded));
+            self.programs.insert(name, (link.index, anti_spoofing));
         }
         Ok(())
     }
 
-    /// Makes the VXLAN devices what the shape and underlay say. Their packets leave from the namespace of `host`.
+    /// Syncs the VXLAN devices with the config and the underlay. Their UDP sockets are in the
+    /// namespace of `host`.
     pub fn ensure_devices(
         &mut self,
         host: &Route,
-        shape: &Shape,
+        config: &OverlayConfig,
         underlay: Underlay,
     ) -> io::Result<()> {
-        let wanted: BTreeMap<u32, Vxlan> = shape
+        let wanted: BTreeMap<u32, Vxlan> = config
             .vnis
             .iter()
             .map(|&vni| {
@@ -471,38 +367,38 @@ impl Overlay {
                 continue;
             }
             let name = vxlan_name(vni);
-            self.wired.remove(&name);
-            host.add_vxlan(&name, vxlan, shape.mtu, self.netns.fd())
+            self.programs.remove(&name);
+            host.add_vxlan(&name, vxlan, config.mtu, self.netns.fd())
                 .map_err(|error| match netlink::code(&error) {
-                    Some(libc::EEXIST) => taken(host, vxlan),
+                    Some(libc::EEXIST) => vni_in_use_error(host, vxlan),
                     _ => error,
                 })?;
-            // Its number may differ from what the host's namespace would have given it.
+            // Look up the index in the overlay's namespace, where it may differ from the host's.
             let link = self
                 .netns
                 .route
                 .link(&name)?
                 .ok_or(io::ErrorKind::NotFound)?;
-            if shape.ipv6 {
-                // Or it could have no neighbours.
+            if config.ipv6 {
+                // IPv6 neighbour entries require IPv6 on the device.
                 self.netns.allow_ipv6(&[&name])?;
             }
             self.netns.route.enslave(link.index, self.bridge)?;
             self.netns.route.stop_learning(link.index)?;
             self.devices.insert(vni, (link.index, vxlan));
         }
-        if self.mtu != shape.mtu {
+        if self.mtu != config.mtu {
             for link in self.netns.route.links()? {
-                if link.name != "lo" && link.mtu != shape.mtu {
-                    self.netns.route.set_mtu(link.index, shape.mtu)?;
+                if link.name != "lo" && link.mtu != config.mtu {
+                    self.netns.route.set_mtu(link.index, config.mtu)?;
                 }
             }
-            self.mtu = shape.mtu;
+            self.mtu = config.mtu;
         }
         Ok(())
     }
 
-    /// Makes forwarding and neighbours what the table says.
+    /// Syncs the FDB, the neighbour table and the fast path with `wanted`.
     pub fn forward(&mut self, wanted: &Forwarding) -> io::Result<()> {
         for step in self.forwarding.changes(wanted) {
             let route = &self.netns.route;
@@ -515,18 +411,18 @@ impl Overlay {
                 } => {
                     if let Some((link, _)) = self.devices.get(&vni) {
                         route.set_forwarding(*link, mac, vtep)?;
-                        route.set_station(*link, mac)?;
+                        route.set_bridge_fdb(*link, mac)?;
                         route.set_neighbour(*link, addr, mac)?;
-                        self.shortcut.set(mac, *link, false);
+                        self.fast_path.set(mac, *link, false);
                         self.forwarding.take(step);
                     }
                 }
                 Step::Remove { vni, addr } => {
                     if let Some((link, _)) = self.devices.get(&vni) {
                         route.remove_neighbour(*link, addr)?;
-                        // The entries of an endpoint's Ethernet address go with its first address.
-                        self.shortcut.remove(mac_of(addr), *link);
-                        route.remove_station(*link, mac_of(addr))?;
+                        // FDB entries match only when the endpoint's primary address is removed.
+                        self.fast_path.remove(mac_of(addr), *link);
+                        route.remove_bridge_fdb(*link, mac_of(addr))?;
                         route.remove_forwarding(*link, mac_of(addr))?;
                     }
                     self.forwarding.take(step);
@@ -536,8 +432,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Gives `owner` a link into this network, in the namespace `of`. There already, and right: nothing is touched.
-    /// The link has no address yet, and is not up.
+    /// Connects `owner` to this network with a veth pair whose far end is `name` in the namespace
+    /// `of`. Keeps a correct existing pair. A new interface is down and has no address.
     pub fn plug(
         &mut self,
         owner: &Owner,
@@ -553,7 +449,7 @@ impl Overlay {
         let right = inside.is_some_and(|link| link.mac == Some(mac))
             && self.netns.route.link(&port)?.is_some();
         if !right {
-            self.wired.remove(&port);
+            self.programs.remove(&port);
             route.remove_link(name)?;
             self.netns.route.remove_link(&port)?;
             self.netns.route.add_veth(
@@ -580,34 +476,34 @@ impl Overlay {
             .link(&port)?
             .ok_or(io::ErrorKind::NotFound)?;
         self.netns.route.stop_learning(near.index)?;
-        self.netns.route.set_station(near.index, mac)?;
-        self.shortcut.set(mac, near.index, true);
-        self.wire(self.guarded)?;
+        self.netns.route.set_bridge_fdb(near.index, mac)?;
+        self.fast_path.set(mac, near.index, true);
+        self.attach_programs(self.anti_spoofing)?;
         Ok(route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
     }
 
-    /// Largest packet.
+    /// Returns the MTU, in bytes.
     pub fn mtu(&self) -> u32 {
         self.mtu
     }
 
-    /// Its namespace.
+    /// Returns the overlay's namespace.
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// Removes a sandbox's link. Already gone is success.
+    /// Removes a sandbox's veth pair. Succeeds if it is already gone.
     pub fn detach(&mut self, owner: &Owner) -> io::Result<()> {
         let addrs = self.users.remove(owner).unwrap_or_default();
-        if let (Some(addr), Some((port, _))) = (addrs.first(), self.wired.remove(&port_name(owner)))
+        if let (Some(addr), Some((port, _))) = (addrs.first(), self.programs.remove(&port_name(owner)))
         {
-            self.shortcut.remove(mac_of(*addr), port);
+            self.fast_path.remove(mac_of(*addr), port);
         }
         self.netns.route.remove_link(&port_name(owner))
     }
 
-    /// Removes links of sandboxes that are not attached.
-    pub fn remove_strangers(&mut self) -> io::Result<()> {
+    /// Removes the veth pairs of sandboxes that are not in `users`.
+    pub fn remove_orphans(&mut self) -> io::Result<()> {
         let known: BTreeSet<String> = self.users.keys().map(port_name).collect();
         for link in self.netns.route.links()? {
             if link.name.starts_with('p') && !known.contains(&link.name) {
@@ -617,7 +513,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Removes the network from the kernel. The devices go first: the namespace itself is freed later.
+    /// Removes the network. Deletes the VXLAN devices first, because the kernel frees a namespace
+    /// asynchronously.
     pub fn destroy(self) -> io::Result<()> {
         let mut result = Ok(());
         for vni in self.devices.keys() {
@@ -627,8 +524,8 @@ impl Overlay {
     }
 }
 
-/// Says who has the VXLAN number.
-fn taken(host: &Route, wanted: Vxlan) -> io::Error {
+/// Returns an error that names the interface that already uses the VNI.
+fn vni_in_use_error(host: &Route, wanted: Vxlan) -> io::Error {
     let Vxlan { vni, port, .. } = wanted;
     let links = host.links().unwrap_or_default();
     let same = |v: Vxlan| (v.vni, v.port) == (vni, port);
@@ -637,28 +534,29 @@ fn taken(host: &Route, wanted: Vxlan) -> io::Error {
         Some(link) => format!("the link {0} of this host: ip link del {0}", link.name),
         None => "a link in another network namespace, perhaps of another container engine".into(),
     };
-    let text = format!("VXLAN number {vni} at UDP port {port} is taken by {owner}");
+    let text = format!("VXLAN ID {vni} on UDP port {port} is in use by {owner}");
     io::Error::new(io::ErrorKind::AlreadyExists, text)
 }
 
-/// A bridge namespace speaks no IP of its own, and its frames are nobody else's business.
-fn quiet() {
+/// Disables IPv6 and br_netfilter in an overlay namespace, which only switches frames.
+fn disable_ip_stack() {
     netns::forbid_ipv6();
     for (path, value) in [
-        // Frames between containers must not be taken for routed packets where br_netfilter is loaded.
+        // Frames between containers must not be taken for routed packets where br_netfilter is
+        // loaded.
         ("bridge/bridge-nf-call-iptables", "0"),
         ("bridge/bridge-nf-call-ip6tables", "0"),
         ("bridge/bridge-nf-call-arptables", "0"),
     ] {
         // Absent where the kernel has no br_netfilter: then there is nothing to turn off.
         if let Err(error) = netns::sysctl(path, value) {
-            tracing::debug!(path, %error, "setting not available");
+            tracing::debug!(path, %error, "sysctl not available");
         }
     }
 }
 
-/// What forwarding the kernel holds. An entry of which a part is missing is left out, and so written again.
-fn observe(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<Forwarding> {
+/// Reads the forwarding entries from the kernel. Omits incomplete ones, so that they are rewritten.
+fn read_forwarding(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<Forwarding> {
     let vni_of: BTreeMap<u32, u32> = devices
         .iter()
         .map(|(vni, (link, _))| (*link, *vni))
@@ -678,14 +576,14 @@ fn observe(route: &Route, devices: &BTreeMap<u32, (u32, Vxlan)>) -> io::Result<F
             route.remove_forwarding(*link, *mac)?;
         }
     }
-    let stations = BTreeSet::from_iter(route.stations()?);
+    let bridge_fdb = BTreeSet::from_iter(route.bridge_fdb()?);
     let mut found = Forwarding::default();
     for (link, addr, mac) in neighbours {
         let Some(vni) = vni_of.get(&link) else {
             continue;
         };
         match tunnels.get(&(link, mac)) {
-            Some(vtep) if stations.contains(&(mac, link)) => {
+            Some(vtep) if bridge_fdb.contains(&(mac, link)) => {
                 found.0.insert((*vni, addr), (*vtep, mac));
             }
             _ => route.remove_neighbour(link, addr)?,

@@ -1,7 +1,8 @@
-//! Who may call a container: packet rules in its own namespace, so that no caller can lift them.
+//! Enforces network policies with nftables rules in the server's namespace, out of a client's
+//! reach.
 //!
-//! They go by the caller's address, which [`super::shortcut`] keeps anybody from forging. Every packet of a caller is checked,
-//! so a rule that is taken back also ends the connections that it has let in.
+//! The rules match the client's source address, which [`super::fast_path`] protects from spoofing.
+//! They check every client packet, so revoking a rule also ends the connections it allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,22 +21,22 @@ use crate::owner::Owner;
 const CHAIN: &str = "callers";
 const ANSWERS: &str = "answers";
 const DENIED: &str = "denied";
-/// Kinds of attempts (caller, protocol, port) that one container counts. More are refused without being counted.
+/// Maximum denial counters (client, protocol, port) per container. Further denials are not counted.
 const DENIED_MAX: u32 = 1024;
-/// A count is forgotten so long after the last attempt.
+/// How long a denial counter is kept after its last packet.
 const DENIED_LIFE: Duration = Duration::from_secs(3600);
 const TCP: u8 = libc::IPPROTO_TCP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
-/// What one rule allows.
+/// The peers and ports that one policy rule allows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Opening {
-    /// Those at the other end.
+struct Allowance {
+    /// The addresses of the remote endpoints.
     peers: BTreeSet<IpAddr>,
     ports: Option<(PortProtocol, RangeInclusive<u16>)>,
 }
 
-impl Opening {
+impl Allowance {
     fn udp_ports(&self) -> Option<RangeInclusive<u16>> {
         match &self.ports {
             None => Some(0..=u16::MAX),
@@ -44,22 +45,23 @@ impl Opening {
     }
 }
 
-/// Who may call by one link, and be answered.
+/// The network policy of one container interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
-    openings: Vec<Opening>,
-    /// Whom the container may send datagrams to by itself.
-    callees: Vec<Opening>,
+    inbound: Vec<Allowance>,
+    /// The servers that the container may send UDP to as a client.
+    outbound: Vec<Allowance>,
     /// The container's addresses on this network.
     own: BTreeSet<IpAddr>,
-    /// These are told when they are refused. Anybody else may be so new that its row is still on its way: it will try again.
+    /// All addresses in the table. Denied TCP clients among them get a reset. Other packets are
+    /// dropped, so that a new client whose row has not arrived yet retransmits.
     known: BTreeSet<IpAddr>,
 }
 
-/// By the name of the link.
+/// The filters of a sandbox, by interface name.
 pub type Filters = BTreeMap<String, Filter>;
 
-/// What rules call an endpoint.
+/// Returns the name by which policy rules refer to an endpoint.
 fn name_of(row: &EndpointEntry) -> String {
     match row.aliases.first() {
         Some(name) if row.service_id.is_empty() => format!("{CONTAINER}{name}"),
@@ -75,7 +77,7 @@ fn name_at(view: &NetworkView, addr: IpAddr) -> String {
     name.unwrap_or_else(|| addr.to_string())
 }
 
-/// Who may call the container with this address; `None` = everybody.
+/// Computes the filter for the container with address `own`; `None` if the network has no policy.
 pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
     let policy = view.network.policy()?;
     let row = match owner {
@@ -87,9 +89,9 @@ pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
     for row in view.endpoints.values() {
         named.entry(name_of(row)).or_default().extend(row.addrs());
     }
-    let opening = |is_peer: &dyn Fn(&str) -> bool, ports| {
+    let allowance = |is_peer: &dyn Fn(&str) -> bool, ports| {
         let peers = named.iter().filter(|(name, _)| is_peer(name));
-        Opening {
+        Allowance {
             peers: peers.flat_map(|(_, addrs)| addrs).copied().collect(),
             ports,
         }
@@ -97,19 +99,19 @@ pub fn plan(view: &NetworkView, owner: &Owner, own: IpAddr) -> Option<Filter> {
     let to_it = policy.rules().filter(|rule| rule.is_to(&own));
     let from_it = policy.rules().filter(|rule| rule.is_from(&own));
     Some(Filter {
-        openings: to_it
-            .map(|rule| opening(&|name| rule.is_from(name), rule.ports.clone()))
+        inbound: to_it
+            .map(|rule| allowance(&|name| rule.is_from(name), rule.ports.clone()))
             .collect(),
-        callees: from_it
-            .map(|rule| opening(&|name| rule.is_to(name), rule.ports.clone()))
-            .filter(|callee| callee.udp_ports().is_some())
+        outbound: from_it
+            .map(|rule| allowance(&|name| rule.is_to(name), rule.ports.clone()))
+            .filter(|allowed| allowed.udp_ports().is_some())
             .collect(),
         own: row.into_iter().flat_map(|row| row.addrs()).collect(),
         known: named.values().flatten().copied().collect(),
     })
 }
 
-/// All rules for packets of a family, in place of those that are there. The counts stay.
+/// Returns a batch that replaces the policy rules of one address family and keeps the counters.
 pub fn rules(family: Family, filters: &Filters) -> Batch {
     const INPUT: u32 = 1;
     let mut batch = Batch::of(family, POLICY_TABLE);
@@ -134,13 +136,13 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
     );
     batch.flush_chain(CHAIN);
     batch.add_rule(CHAIN, |rule| {
-        rule.is_from_opener(false).accept();
+        rule.is_original_direction(false).accept();
     });
     batch.add_rule(CHAIN, |rule| {
-        rule.is_incidental().accept();
+        rule.is_related_icmp().accept();
     });
     for (link, filter) in filters {
-        for Opening { peers, ports } in &filter.openings {
+        for Allowance { peers, ports } in &filter.inbound {
             let set = batch.add_addresses(peers);
             batch.add_rule(CHAIN, |rule| {
                 if let Some((protocol, ports)) = ports {
@@ -156,9 +158,9 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
         }
         let may_ping = batch.add_addresses(
             &filter
-                .openings
+                .inbound
                 .iter()
-                .flat_map(|opening| &opening.peers)
+                .flat_map(|allowance| &allowance.peers)
                 .copied()
                 .collect(),
         );
@@ -168,7 +170,7 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
                 .source_among(may_ping)
                 .accept();
         });
-        // Such as a late answer on a connection that is over: nobody has attempted anything.
+        // Drop invalid packets, such as a late response, without counting them as denials.
         batch.add_rule(CHAIN, |rule| {
             rule.arrives_by(link, true).is_invalid().drop();
         });
@@ -176,7 +178,7 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
             batch.add_rule(CHAIN, |rule| {
                 rule.arrives_by(link, true)
                     .protocol(protocol)
-                    .load_caller(protocol != family.icmp())
+                    .load_client(protocol != family.icmp())
                     .count_in(DENIED);
             });
         }
@@ -191,12 +193,13 @@ pub fn rules(family: Family, filters: &Filters) -> Batch {
             rule.arrives_by(link, true).drop();
         });
     }
-    limit_answers(&mut batch, filters);
+    limit_udp_responses(&mut batch, filters);
     batch
 }
 
-/// Answers by UDP go only to whom a rule still lets in. TCP needs no such rule: it ends when its caller is refused.
-fn limit_answers(batch: &mut Batch, filters: &Filters) {
+/// Allows UDP responses only to clients that a rule still allows. TCP needs no such rule, because a
+/// connection ends when its client's packets are denied.
+fn limit_udp_responses(batch: &mut Batch, filters: &Filters) {
     const OUTPUT: u32 = 3;
     let hook = Hook {
         kind: "filter",
@@ -206,16 +209,17 @@ fn limit_answers(batch: &mut Batch, filters: &Filters) {
     batch.add_chain(ANSWERS, Some(hook));
     batch.flush_chain(ANSWERS);
     batch.add_rule(ANSWERS, |rule| {
-        rule.is_from_opener(true).accept();
+        rule.is_original_direction(true).accept();
     });
     for filter in filters.values() {
-        // If the peer has sent first between the same two ports, the kernel takes an allowed call for an answer.
-        for (openings, is_call) in [(&filter.openings, false), (&filter.callees, true)] {
-            for opening in openings {
-                let Some(ports) = opening.udp_ports() else {
+        // If the peer sent first on the same port pair, conntrack sees an allowed request as a
+        // reply.
+        for (inbound, is_call) in [(&filter.inbound, false), (&filter.outbound, true)] {
+            for allowance in inbound {
+                let Some(ports) = allowance.udp_ports() else {
                     continue;
                 };
-                let peers = batch.add_addresses(&opening.peers);
+                let peers = batch.add_addresses(&allowance.peers);
                 batch.add_rule(ANSWERS, |rule| {
                     rule.protocol(UDP);
                     match is_call {
@@ -228,15 +232,15 @@ fn limit_answers(batch: &mut Batch, filters: &Filters) {
         }
     }
     for (link, filter) in filters {
-        // Only from `own`, since answers at published ports have another source.
-        // Only to `known`, since a late answer to a caller that has ended must not be an error for its sender.
+        // Match only `own` sources, because responses on published ports have another source. Match
+        // only `known` clients, so that a late response to a removed one causes no send error.
         let (own, known) = (
             batch.add_addresses(&filter.own),
             batch.add_addresses(&filter.known),
         );
         batch.add_rule(ANSWERS, |rule| {
             rule.protocol(UDP)
-                .is_from_opener(false)
+                .is_original_direction(false)
                 .leaves_by(link, true)
                 .source_among(own)
                 .destination_among(known)
@@ -245,7 +249,7 @@ fn limit_answers(batch: &mut Batch, filters: &Filters) {
     }
 }
 
-/// What the container with this address has refused of its family, on this network.
+/// Returns the denial counts of the container address `own` on this network.
 pub fn denials(nft: &Nft, view: &NetworkView, own: IpAddr) -> io::Result<Vec<Denial>> {
     let to = name_at(view, own);
     let counts = nft

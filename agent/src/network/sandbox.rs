@@ -1,4 +1,4 @@
-//! One sandbox, from the kernel's side.
+//! A sandbox's validated plan and its live kernel state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,43 +17,43 @@ use super::host::route::Mac;
 use super::lb::{self, Balance};
 use super::overlay::short;
 use super::policy::{self, Filters};
-use super::port::PublishedPort;
+use super::host_port::PublishedPort;
 use super::{NetworkError, NetworkView, SandboxAttachment, SandboxSpec};
 use crate::owner::Owner;
 
-/// What labels of persons' sandboxes begin with.
-pub const PERSONS: &str = "own-";
+/// The label prefix of standalone containers' sandboxes.
+pub const STANDALONE_PREFIX: &str = "own-";
 
-/// It is a person's container, not a task's.
-pub fn is_persons(owner: &Owner) -> bool {
+/// Whether the owner is a standalone container.
+pub fn is_standalone(owner: &Owner) -> bool {
     matches!(owner, Owner::Container(_))
 }
 
-/// Name of a sandbox's file, and of its entry in the name server.
+/// Returns a sandbox's label: the name of its namespace file and its ID in the DNS server.
 pub fn label(owner: &Owner) -> String {
     match owner {
-        Owner::Container(id) => format!("{PERSONS}{id}"),
+        Owner::Container(id) => format!("{STANDALONE_PREFIX}{id}"),
         _ => owner.to_string(),
     }
 }
 
-/// What a sandbox asks for on a bridge of this host, checked.
+/// A sandbox's validated attachment to a host bridge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BridgePlace {
+pub struct BridgeAttachment {
     /// The bridge.
     pub network: NetworkId,
-    /// `None`: any free one.
+    /// The requested address; `None` allocates a free one.
     pub addr: Option<Ipv4Addr>,
-    /// `None`: made of the address.
+    /// The requested MAC address; `None` derives it from the IP address.
     pub mac: Option<Mac>,
-    /// By which others on the bridge find it.
+    /// The sandbox's DNS names on the bridge.
     pub names: Vec<String>,
-    /// The way out is by the bridge with the highest.
+    /// The gateway priority; the bridge with the highest provides egress.
     pub priority: i32,
 }
 
-impl BridgePlace {
-    /// A place at any address, without names.
+impl BridgeAttachment {
+    /// Creates an attachment with a dynamic address and no DNS names.
     pub fn on(network: NetworkId) -> Self {
         Self {
             network,
@@ -64,12 +64,12 @@ impl BridgePlace {
         }
     }
 
-    fn parse(spec: &SandboxSpec, place: &SandboxAttachment) -> Result<Self, NetworkError> {
-        if !place.addr6.is_empty() {
-            let text = "bridges of a node have no IPv6: --ip6 needs a network of the cluster that was made with --ipv6";
+    fn parse(spec: &SandboxSpec, attachment: &SandboxAttachment) -> Result<Self, NetworkError> {
+        if !attachment.addr6.is_empty() {
+            let text = "bridge networks do not support IPv6: --ip6 needs a cluster network created with --ipv6";
             return Err(NetworkError::Invalid(text.to_owned()));
         }
-        let addr = place.addr.split('/').next().unwrap_or_default();
+        let addr = attachment.addr.split('/').next().unwrap_or_default();
         let addr =
             match addr {
                 "" => None,
@@ -82,16 +82,16 @@ impl BridgePlace {
             _ => vec![spec.name.clone()],
         };
         Ok(Self {
-            network: place.network_id.clone(),
+            network: attachment.network_id.clone(),
             addr,
-            mac: parse_mac(&place.mac)?,
-            names: names.into_iter().chain(place.aliases.clone()).collect(),
-            priority: place.gateway_priority,
+            mac: parse_mac(&attachment.mac)?,
+            names: names.into_iter().chain(attachment.aliases.clone()).collect(),
+            priority: attachment.gateway_priority,
         })
     }
 }
 
-/// An Ethernet address that one interface may have; `None` for none.
+/// Parses a unicast MAC address; `None` for an empty string.
 fn parse_mac(text: &str) -> Result<Option<Mac>, NetworkError> {
     if text.is_empty() {
         return Ok(None);
@@ -108,52 +108,52 @@ fn parse_mac(text: &str) -> Result<Option<Mac>, NetworkError> {
             _ => return Err(wrong()),
         };
     }
-    // One for groups, or for nobody.
+    // Reject multicast and all-zero addresses.
     if mac[0] & 1 == 1 || mac == Mac::default() {
         return Err(wrong());
     }
     Ok(Some(mac))
 }
 
-/// A sandbox's spec, checked.
+/// A validated sandbox spec.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SandboxPlan {
-    /// As given.
+    /// The original spec.
     pub spec: SandboxSpec,
-    /// Networks of the cluster and the first address on each, in the order of the links.
+    /// The cluster networks and the primary address on each, in interface order.
     pub attachments: Vec<(NetworkId, IpNet)>,
-    /// IPv6 addresses beside those of IPv4.
+    /// The IPv6 addresses of dual-stack endpoints.
     pub second: BTreeMap<NetworkId, IpNet>,
-    /// Bridges of this host, in the order of the links.
-    pub bridges: Vec<BridgePlace>,
-    /// Ports on the host.
+    /// The host bridges, in interface order.
+    pub bridges: Vec<BridgeAttachment>,
+    /// The host-mode published ports.
     pub host_ports: Vec<PublishedPort>,
-    /// Its place on the ingress network, if it is published.
+    /// The ingress network and the address on it, if ports are published there.
     pub ingress: Option<(NetworkId, IpNet)>,
 }
 
 impl SandboxPlan {
-    /// Checks a spec before the kernel is touched. `is_bridge`: the network is a bridge of this host.
+    /// Validates a spec, before any change to the kernel. `is_bridge` identifies host bridges.
     pub fn parse(
         spec: &SandboxSpec,
         is_bridge: impl Fn(&NetworkId) -> bool,
     ) -> Result<Self, NetworkError> {
         let id = spec.owner.as_str();
-        // It becomes a file's name.
+        // The ID becomes a file name.
         if id.is_empty() || id.len() > 64 || !id.bytes().all(|b| b.is_ascii_alphanumeric()) {
-            return Err(NetworkError::Invalid(format!("{id:?} is no ID")));
+            return Err(NetworkError::Invalid(format!("invalid sandbox ID {id:?}")));
         }
         let parsed = |addr: &str| -> Result<IpNet, NetworkError> {
             addr.parse().map_err(|_| {
                 NetworkError::Invalid(format!(
-                    "{}: {:?} is no address with prefix length",
+                    "{}: {:?} is not an address in CIDR notation",
                     spec.owner.in_words(),
                     addr
                 ))
             })
         };
         let ingress = match &spec.ingress {
-            Some(place) => Some((place.network_id.clone(), parsed(&place.addr)?)),
+            Some(attachment) => Some((attachment.network_id.clone(), parsed(&attachment.addr)?)),
             None => None,
         };
         let mut attachments: Vec<(NetworkId, IpNet)> = Vec::new();
@@ -163,13 +163,13 @@ impl SandboxPlan {
         for attachment in &spec.attachments {
             if !seen.insert(&attachment.network_id) {
                 return Err(NetworkError::Invalid(format!(
-                    "{}: network {} twice",
+                    "{}: network {} is attached twice",
                     spec.owner.in_words(),
                     attachment.network_id
                 )));
             }
             if is_bridge(&attachment.network_id) {
-                bridges.push(BridgePlace::parse(spec, attachment)?);
+                bridges.push(BridgeAttachment::parse(spec, attachment)?);
             } else {
                 attachments.push((attachment.network_id.clone(), parsed(&attachment.addr)?));
                 if !attachment.addr6.is_empty() {
@@ -192,7 +192,7 @@ impl SandboxPlan {
         })
     }
 
-    /// Its addresses on a network of the cluster, IPv4 first.
+    /// Returns the sandbox's addresses on a cluster network, IPv4 first.
     pub fn addrs(&self, network: &NetworkId) -> Vec<IpNet> {
         let first = self
             .attachments
@@ -206,7 +206,7 @@ impl SandboxPlan {
             .collect()
     }
 
-    /// Its IPv6 addresses.
+    /// Returns the sandbox's IPv6 addresses with their networks.
     pub fn ipv6(&self) -> impl Iterator<Item = (&NetworkId, IpAddr)> {
         let all = self
             .attachments
@@ -217,7 +217,7 @@ impl SandboxPlan {
             .filter(|(_, addr)| addr.is_ipv6())
     }
 
-    /// Those that it needs packet rules for. Names are asked for over IPv4, whatever the networks.
+    /// Returns the address families that need nftables rules. DNS always needs IPv4.
     pub fn families(&self) -> &'static [Family] {
         if self.ipv6().next().is_some() {
             &Family::BOTH
@@ -230,46 +230,47 @@ impl SandboxPlan {
 /// The published ports of a task (protocol and number), and its address on the gateway bridge.
 pub type Opened = (BTreeSet<(u8, u16)>, Option<IpAddr>);
 
-/// What the link and the routes to one network were made from.
+/// The inputs of a sandbox's interface MTU and routes for one network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routed {
-    /// All of the network's.
+    /// All subnets of the network.
     pub subnets: Vec<IpNet>,
-    /// Of the link.
+    /// The interface MTU.
     pub mtu: u32,
-    /// The largest packet that reaches all its nodes; `u32::MAX` if any does, `None` if that is not measured yet.
+    /// The lowest path MTU to the network's nodes; `u32::MAX` if unrestricted, `None` if
+    /// unmeasured.
     pub path_mtu: Option<u32>,
-    /// The kernel has taken all of it.
+    /// Whether all of it was written to the kernel.
     pub written: bool,
 }
 
 /// A sandbox in the kernel.
 #[derive(Debug)]
 pub struct LiveSandbox {
-    /// What it was made from.
+    /// The plan that the sandbox was built from.
     pub plan: SandboxPlan,
-    /// Its namespace.
+    /// The sandbox's network namespace.
     pub netns: Netns,
-    /// Names of its links, by network; the gateway bridge is one.
+    /// Interface names by network, including the gateway bridge.
     pub links: BTreeMap<NetworkId, String>,
     /// Address on the gateway bridge.
     pub gateway_addr: Option<IpAddr>,
     /// Host ports as bound, in the plan's order.
     pub bound: Vec<u16>,
-    /// What its balancing holds; `None` = adopted and not yet compared.
+    /// The installed load balancer state; `None` until this process has written it.
     pub balance: Option<Balance>,
-    /// What its rules for published ports were made from; `None` = never written by this process.
+    /// The inputs of the installed ingress rules; `None` until this process has written them.
     pub open: Option<Opened>,
-    /// Its routes, as this process has written them.
+    /// The routes that this process has written, by network.
     pub routed: BTreeMap<NetworkId, Routed>,
-    /// Who may call it; `None` = never written by this process.
+    /// The installed policy filters; `None` until this process has written them.
     pub filters: Option<Filters>,
-    /// The rules that the kernel has made of that.
+    /// A snapshot of the policy rules in the kernel, for detecting changes.
     filter_rules: Vec<firewall::Rule>,
 }
 
 impl LiveSandbox {
-    /// Makes the namespace, or opens what is there.
+    /// Creates the namespace, or opens an existing one.
     pub fn open_or_create(path: &Path, plan: SandboxPlan) -> io::Result<Self> {
         let netns = match Netns::open(path)? {
             Some(netns) => netns,
@@ -278,7 +279,7 @@ impl LiveSandbox {
         Ok(Self::adopt(netns, plan))
     }
 
-    /// One that an earlier process has made: what is in it will be found out.
+    /// Wraps an open namespace. Its interfaces and rules are discovered later.
     pub fn adopt(netns: Netns, plan: SandboxPlan) -> Self {
         Self {
             plan,
@@ -294,7 +295,8 @@ impl LiveSandbox {
         }
     }
 
-    /// Name of its link to a network: of the one with the network's address, or a new one, the first free of eth0, eth1 and so on.
+    /// Returns the interface name for a network: the existing interface whose address matches
+    /// `is_its`, or else the first free name of eth0, eth1, and so on.
     pub fn link_to(
         &mut self,
         network: &NetworkId,
@@ -322,13 +324,13 @@ impl LiveSandbox {
         Ok(name)
     }
 
-    /// Name of its link to a network of the cluster.
+    /// Returns the interface name for a cluster network.
     pub fn overlay_link(&mut self, network: &NetworkId) -> io::Result<String> {
         let own = self.plan.addrs(network);
         self.link_to(network, |addr| own.contains(addr))
     }
 
-    /// Lets in who the policies of its networks let in. `views` are in the order of its attachments.
+    /// Installs the policies of the sandbox's networks. `views` must be in attachment order.
     pub fn set_filters(&mut self, views: &[&NetworkView]) -> io::Result<()> {
         let mut wanted = Filters::new();
         for ((network, own), view) in self.plan.attachments.clone().iter().zip(views) {
@@ -348,7 +350,7 @@ impl LiveSandbox {
         Ok(())
     }
 
-    /// Whether the rules of its policies are those that were written.
+    /// Whether the policy rules in the kernel are unchanged since they were written.
     pub fn filters_are_intact(&self) -> io::Result<bool> {
         Ok(self.filter_rules.is_empty() || self.read_filters()? == self.filter_rules)
     }
@@ -361,8 +363,8 @@ impl LiveSandbox {
         Ok(rules)
     }
 
-    /// Makes its balancing what the tables of its networks say. `gone` holds addresses whose tasks are no more:
-    /// connections to them are forgotten, so that their next packet is refused and not lost.
+    /// Syncs the load balancer with the networks' tables. Deletes the conntrack entries for the
+    /// removed task addresses in `gone`, so that their next packet is rejected rather than lost.
     pub fn set_balance(&mut self, views: &[&NetworkView], gone: &[IpAddr]) -> io::Result<()> {
         let owner = &self.plan.spec.owner;
         let wanted = lb::plan(owner, views.iter().copied());
@@ -373,14 +375,14 @@ impl LiveSandbox {
             families.try_for_each(|family| nft.commit(rules(*family)))
         };
         let install = |family| lb::install(family, &wanted);
-        // After a restart or a failure, nobody knows which backends there were.
+        // After a restart or a failure, the previous backends are unknown.
         let is_first = self.balance.is_none();
         let withdrawn = match self.balance.take() {
             Some(old) if old == wanted => Default::default(),
             Some(old) => {
                 if let Err(error) = write(&|family| lb::update(family, &old, &wanted)) {
-                    // Somebody else has been at our table: write it anew.
-                    tracing::warn!(%owner, %error, "load balancing is not as it was left");
+                    // Another program has changed our table; rewrite it completely.
+                    tracing::warn!(%owner, %error, "cannot update load balancing rules; rewriting them");
                     write(&install)?;
                 }
                 lb::withdrawn(&old, &wanted)
@@ -390,9 +392,9 @@ impl LiveSandbox {
                 Default::default()
             }
         };
-        // The next holder of an IPv6 address may have another Ethernet address.
+        // The next owner of an IPv6 address may have a different MAC address.
         for addr in gone.iter().filter(|addr| addr.is_ipv6()) {
-            if let Some((link, _)) = self.netns.route.way_to(*addr) {
+            if let Some((link, _)) = self.netns.route.lookup_route(*addr) {
                 self.netns.route.remove_neighbour(link, *addr)?;
             }
         }
@@ -403,10 +405,10 @@ impl LiveSandbox {
                         .get(&vip)
                         .is_some_and(|backends| !backends.contains(&backend))
             };
-            // TCP connections go on while their task drains; what has no connection would stay for ever.
-            nft.forget_connections(|protocol, to, answers| {
-                gone.contains(&answers)
-                    || (i32::from(protocol) != libc::IPPROTO_TCP && is_withdrawn(to, answers))
+            // TCP connections continue while their task drains; other flows would never move.
+            nft.delete_connections(|protocol, to, reply_source| {
+                gone.contains(&reply_source)
+                    || (i32::from(protocol) != libc::IPPROTO_TCP && is_withdrawn(to, reply_source))
             })?;
         }
         self.balance = Some(wanted);
@@ -414,10 +416,10 @@ impl LiveSandbox {
     }
 }
 
-/// Settings of a container's namespace, as Docker's: no IPv6 by itself, low ports and ping for everyone.
+/// Sets a new sandbox's sysctls as Docker does: IPv6 off, unprivileged low ports and ping allowed.
 fn prepare(plan: &SandboxPlan) -> io::Result<()> {
-    // A connection through a virtual address that one side has closed may be silent for an hour, not only a minute. Not where
-    // strangers call: they could fill the kernel's table.
+    // Let a half-closed connection through a VIP idle for an hour instead of a minute. Skip this
+    // with published ports, where external clients could fill the conntrack table.
     if plan.ingress.is_none() && plan.host_ports.is_empty() {
         for state in ["close_wait", "fin_wait"] {
             let _ = netns::sysctl(
@@ -428,13 +430,13 @@ fn prepare(plan: &SandboxPlan) -> io::Result<()> {
     }
     netns::forbid_ipv6();
     for (path, value) in [
-        // Other containers are no routers.
+        // Ignore router advertisements, which could come from other containers.
         ("ipv6/conf/default/accept_ra", "0"),
         ("ipv4/ip_unprivileged_port_start", "0"),
         ("ipv4/ping_group_range", "0 2147483647"),
     ] {
         if let Err(error) = netns::sysctl(path, value) {
-            tracing::debug!(path, %error, "setting not available");
+            tracing::debug!(path, %error, "sysctl not available");
         }
     }
     Ok(())
@@ -444,11 +446,11 @@ fn prepare(plan: &SandboxPlan) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn spec(places: Vec<SandboxAttachment>) -> SandboxSpec {
+    fn spec(attachments: Vec<SandboxAttachment>) -> SandboxSpec {
         SandboxSpec {
             owner: Owner::Container("c1".into()),
             name: "web".to_owned(),
-            attachments: places,
+            attachments,
             ingress: None,
             host_ports: Vec::new(),
             nameservers: Vec::new(),
@@ -456,30 +458,30 @@ mod tests {
         }
     }
 
-    fn parse(place: SandboxAttachment) -> Result<SandboxPlan, NetworkError> {
-        SandboxPlan::parse(&spec(vec![place]), |id| id.as_str() == "bridge")
+    fn parse(attachment: SandboxAttachment) -> Result<SandboxPlan, NetworkError> {
+        SandboxPlan::parse(&spec(vec![attachment]), |id| id.as_str() == "bridge")
     }
 
     #[test]
-    fn a_place_on_a_bridge_asks_for_what_its_person_said() {
+    fn a_bridge_attachment_keeps_the_requested_addresses_and_aliases() {
         let any = parse(SandboxAttachment::new("bridge".into(), "")).unwrap();
         assert_eq!((any.bridges[0].addr, any.bridges[0].mac), (None, None));
-        let place = SandboxAttachment {
+        let attachment = SandboxAttachment {
             mac: "02:42:ac:11:00:09".to_owned(),
             aliases: vec!["db".to_owned()],
             ..SandboxAttachment::new("bridge".into(), "172.17.0.9/16")
         };
-        let asked = parse(place).unwrap();
-        let asked = &asked.bridges[0];
-        assert_eq!(asked.addr, Some(Ipv4Addr::new(172, 17, 0, 9)));
-        assert_eq!(asked.mac, Some([2, 0x42, 0xac, 0x11, 0, 9]));
-        assert_eq!(asked.names, ["web", short(&docker_id("c1")), "db"]);
+        let requested = parse(attachment).unwrap();
+        let requested = &requested.bridges[0];
+        assert_eq!(requested.addr, Some(Ipv4Addr::new(172, 17, 0, 9)));
+        assert_eq!(requested.mac, Some([2, 0x42, 0xac, 0x11, 0, 9]));
+        assert_eq!(requested.names, ["web", short(&docker_id("c1")), "db"]);
         // An overlay's address comes from the managers.
         assert!(parse(SandboxAttachment::new("n1".into(), "")).is_err());
     }
 
     #[test]
-    fn ethernet_addresses_that_no_interface_can_have_are_refused() {
+    fn invalid_mac_addresses_are_rejected() {
         for bad in [
             "02:42",
             "zz:42:00:00:00:01",

@@ -1,4 +1,4 @@
-//! Brings a network's table into the kernel: into its sandboxes, its overlay, and the name server.
+//! Applies a network's endpoint table to its sandboxes, its overlay and the DNS server.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use swarm_proto::network::Driver;
 
 use super::ingress::is_ingress;
 use super::inner::Inner;
-use super::names::client::names_of;
-use super::overlay::Shape;
+use super::dns::client::network_records;
+use super::overlay::OverlayConfig;
 use super::sandbox::LiveSandbox;
 use super::{NetworkError, NetworkView};
 use crate::timing::{HANDSHAKE_LOOK, HANDSHAKE_MAX};
@@ -23,7 +23,7 @@ impl Inner {
         self: &Arc<Self>,
         mut view: NetworkView,
     ) -> Result<Duration, NetworkError> {
-        let _turn = self.applying.read().await;
+        let _guard = self.applying.read().await;
         if let (Driver::Bridge, Some((node, ..))) = (view.network.kind(), &*self.data_path.lock()) {
             view.endpoints = view
                 .endpoints
@@ -33,15 +33,15 @@ impl Inner {
         }
         let (network, view) = (NetworkId::from(&view.network.id), Arc::new(view));
         let old = self.views.lock().insert(network.clone(), Arc::clone(&view));
-        // Refused now rather than when the first task needs it.
+        // Reject an invalid network now, rather than when the first task needs it.
         if let Some(underlay) = *self.underlay.lock() {
-            Shape::parse(&view, underlay)?;
+            OverlayConfig::parse(&view, underlay)?;
         }
         let follow = view.network.policy().is_some()
             || old.as_ref().is_none_or(|old| old.network != view.network);
         let gone = old.map_or_else(Vec::new, |old| gone_addresses(&old, &view));
         let applied = self.apply(network.clone(), follow, gone).await;
-        // The same table again would seem to change nothing for the sandboxes.
+        // Mark a failed network stale: resending the same table would look like no change.
         self.reach
             .lock()
             .stale
@@ -49,7 +49,8 @@ impl Inner {
         applied
     }
 
-    /// `follow`: routes or filters of the sandboxes may have to change. `gone`: addresses that nobody has any more.
+    /// Applies a network's current table. `follow` also updates the sandboxes' routes and policies;
+    /// `gone` lists the addresses that were removed.
     async fn apply(
         self: &Arc<Self>,
         network: NetworkId,
@@ -63,7 +64,7 @@ impl Inner {
                 .await
                 .map(|()| Duration::ZERO);
         }
-        // First: a new caller must find its way back, and be let in, as soon as it is heard.
+        // Routes and policies go first, so that they are ready when a new client's packets arrive.
         let followed = match follow {
             true => self.in_sandboxes(&network, Self::follow).await,
             false => Ok(()),
@@ -78,13 +79,13 @@ impl Inner {
         };
         let gone = Arc::new(gone);
         let balance = self.in_sandboxes(&network, move |inner, live, _| {
-            inner.balance_one(live, &gone)
+            inner.sync_load_balancer(live, &gone)
         });
-        let (balanced, named) = tokio::join!(balance, self.names.set_network(names_of(&view)));
+        let (balanced, named) = tokio::join!(balance, self.dns.set_network(network_records(&view)));
         followed.and(synced).and(balanced).and(named)
     }
 
-    /// What the node's ports lead to, and what of its tasks may be reached.
+    /// Updates the node's published ports, and the open ports of its published tasks.
     fn apply_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
         self.sync_ingress(network)?;
         for slot in self.all_sandboxes() {
@@ -92,11 +93,11 @@ impl Inner {
                 self.open_ports(live)?;
             }
         }
-        self.look.notify_one();
+        self.wake_repair.notify_one();
         Ok(())
     }
 
-    /// Works on all sandboxes of a network, side by side.
+    /// Runs `work` concurrently on all sandboxes of a network.
     async fn in_sandboxes(
         self: &Arc<Self>,
         network: &NetworkId,
@@ -117,18 +118,18 @@ impl Inner {
         try_join_all(each).await.map(drop)
     }
 
-    /// Waits for first handshakes that are under way, for at most [`HANDSHAKE_MAX`]. Meanwhile networks follow what is known of
-    /// the ways to other nodes.
-    pub(super) async fn settle(self: &Arc<Self>) -> Result<(), NetworkError> {
+    /// Waits at most [`HANDSHAKE_MAX`] for first WireGuard handshakes that are in progress.
+    /// Meanwhile, reapplies the networks whose peers' reachability changes.
+    pub(super) async fn await_handshakes(self: &Arc<Self>) -> Result<(), NetworkError> {
         let begin = tokio::time::Instant::now();
-        let _turn = self.settling.lock().await;
+        let _guard = self.handshake_lock.lock().await;
         loop {
             let awaits = self.blocking(|inner| {
                 let underlay = *inner.underlay.lock();
                 let mut meshes = inner.meshes.lock();
-                // A failure is told among the hops.
+                // `Meshes::hops` reports a failure.
                 let synced = underlay.is_some_and(|underlay| meshes.sync_tunnel(underlay).is_ok());
-                inner.note_unheard(&meshes);
+                inner.update_reachability(&meshes);
                 Ok(synced && meshes.awaits_handshake())
             });
             let awaits = awaits.await?;
@@ -140,7 +141,7 @@ impl Inner {
         }
     }
 
-    /// Applies those tables again that mean something else now.
+    /// Reapplies the tables of the networks that are marked stale.
     pub(super) async fn apply_stale(self: &Arc<Self>) -> Result<(), NetworkError> {
         let shared = self.applying.read().await;
         if self.reach.lock().stale.is_empty() {
@@ -163,7 +164,7 @@ impl Inner {
     }
 }
 
-/// Addresses that were in the old table and are in no row of the new one, or there with another Ethernet address.
+/// Returns the addresses in `old` that are missing from `new` or have another MAC address there.
 fn gone_addresses(old: &NetworkView, new: &NetworkView) -> Vec<IpAddr> {
     fn addrs(view: &NetworkView) -> BTreeSet<(IpAddr, &str)> {
         view.endpoints

@@ -1,13 +1,14 @@
-//! WireGuard to the nodes that share an encrypted network with this one.
+//! WireGuard tunnels to the nodes that share an encrypted network with this node.
 //!
-//! The device is the only link of a namespace of its own, and the VXLAN devices of encrypted networks send and receive
-//! there. So no rule and no route keeps their packets from leaving in the clear: there is no other way, out or in.
+//! The WireGuard device is the only interface of a dedicated namespace, and the VXLAN devices of
+//! encrypted networks have their UDP sockets there. So unencrypted packets can neither leave nor
+//! enter, without relying on any firewall rule or route.
 
 mod device;
-pub(super) mod helper;
+pub(super) mod userspace;
 mod kernel;
 mod keys;
-mod plan;
+mod dialer;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,8 +19,8 @@ use swarm_proto::network::tunnel_port;
 pub(super) use self::device::Key;
 use self::device::{Change, LINK};
 use self::keys::Keys;
-use self::plan::Dialer;
-pub(super) use self::plan::Wanted;
+use self::dialer::Dialer;
+pub(super) use self::dialer::Wanted;
 use super::host::family::Family;
 use super::host::netns::{Netns, run_in};
 use super::host::route::Link;
@@ -31,14 +32,14 @@ use super::overlay::Underlay;
 pub(super) struct Tunnel {
     pub keys: Keys,
     pub dialer: Dialer,
-    /// The device is the kernel's, not the helper's.
+    /// Whether the device is kernel WireGuard rather than the userspace helper.
     pub in_kernel: bool,
     exe: PathBuf,
     socket: PathBuf,
 }
 
 impl Tunnel {
-    /// Its files are in `dir`, which only root may enter. `exe` is run as the helper.
+    /// Loads the keys from `dir`, which must be accessible only to root. `exe` runs the helper.
     pub fn open(dir: &Path, exe: PathBuf) -> io::Result<Self> {
         let keys = Keys::open(dir.join("keys"))?;
         Ok(Self {
@@ -50,7 +51,8 @@ impl Tunnel {
         })
     }
 
-    /// Makes the device, and gives it these peers. `complete`: it is to have no others.
+    /// Creates the device if needed and configures the `wanted` peers. With `complete`, removes all
+    /// other peers.
     pub fn sync(
         &mut self,
         host: &Host,
@@ -69,10 +71,10 @@ impl Tunnel {
         netns.route.set_route(link.index, Family::V4.all(), None)?;
         let exchange = |change: &Change| match self.in_kernel {
             true => run_in(Some(netns.fd()), || kernel::exchange(change)),
-            false => helper::exchange(&self.socket, change),
+            false => userspace::exchange(&self.socket, change),
         };
         let state = exchange(&Change::default()).inspect_err(|error| {
-            // A helper whose socket was removed ends with its link, and the next one has a new socket.
+            // If the helper's socket is gone, remove its interface: it exits, and a new one starts.
             if !self.in_kernel && error.kind() == io::ErrorKind::NotFound {
                 let _ = netns.route.remove_link(LINK);
             }
@@ -98,7 +100,7 @@ impl Tunnel {
         }
         match host.route.add_wireguard(LINK, netns.fd()) {
             Err(error) if netlink::code(&error) == Some(libc::EOPNOTSUPP) => {
-                helper::start(&self.exe, &self.socket, host, netns)?
+                userspace::start(&self.exe, &self.socket, host, netns)?
             }
             made => made?,
         }

@@ -1,4 +1,4 @@
-//! Persons' own containers, on bridges of their node.
+//! Standalone containers on node-local bridge networks.
 
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
@@ -30,26 +30,26 @@ fn on(network: &str) -> SandboxAttachment {
     SandboxAttachment::new(network.into(), "")
 }
 
-fn container(name: &str, places: Vec<SandboxAttachment>) -> SandboxSpec {
+fn container(name: &str, attachments: Vec<SandboxAttachment>) -> SandboxSpec {
     SandboxSpec {
         owner: Owner::Container(name.into()),
         name: name.to_owned(),
-        attachments: places,
+        attachments,
         ..spec(&[], 1)
     }
 }
 
-fn addr(sandbox: &Sandbox, place: usize) -> String {
-    let addr = &sandbox.endpoints[place].addr;
+fn addr(sandbox: &Sandbox, attachment: usize) -> String {
+    let addr = &sandbox.endpoints[attachment].addr;
     addr.split('/').next().unwrap().to_owned()
 }
 
-fn at(sandbox: &Sandbox, place: usize, port: u16) -> String {
-    format!("{}:{port}", addr(sandbox, place))
+fn at(sandbox: &Sandbox, attachment: usize, port: u16) -> String {
+    format!("{}:{port}", addr(sandbox, attachment))
 }
 
-/// Says to everybody from which address he calls.
-fn tell_callers(netns: &Path, port: u16) {
+/// Starts a TCP server that sends each client its source address.
+fn serve_client_address(netns: &Path, port: u16) {
     let listener = within(netns, || {
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).unwrap()
     });
@@ -111,7 +111,7 @@ async fn containers_reach_those_on_their_bridge_and_the_outside() {
         let gets_out = fetch(&sandbox.netns, "192.0.2.254:7000").is_ok();
         assert_eq!(gets_out, number < 5, "{number}");
     }
-    // Whatever route somebody outside has.
+    // An external host cannot reach containers, even with a route to their subnet.
     run(&format!(
         "ip -n {}s route add 172.16.0.0/12 via 192.0.2.1",
         lab.name
@@ -138,13 +138,13 @@ async fn a_running_container_joins_and_leaves_networks_undisturbed() {
     }
     let web = container("web", vec![on("idone")]);
     let first = host.ensure_sandbox(&web).await.unwrap();
-    let place = SandboxAttachment {
+    let attachment = SandboxAttachment {
         aliases: vec!["store".to_owned()],
         mac: "02:00:00:00:00:77".to_owned(),
         ..SandboxAttachment::new("idtwo".into(), "172.19.0.77")
     };
     let db = host
-        .ensure_sandbox(&container("db", vec![place]))
+        .ensure_sandbox(&container("db", vec![attachment]))
         .await
         .unwrap();
     assert_eq!(db.endpoints[0].addr, "172.19.0.77/16");
@@ -170,7 +170,7 @@ async fn a_running_container_joins_and_leaves_networks_undisturbed() {
             "db.two."
         );
         assert_eq!(fetch(&first.netns, "172.19.0.77:80").unwrap(), "db");
-        // An address that is taken changes nothing.
+        // Requesting an address that is in use changes nothing.
         let taken = container(
             "db",
             vec![
@@ -194,7 +194,7 @@ async fn a_running_container_joins_and_leaves_networks_undisturbed() {
     lab.end().await;
 }
 
-/// The name of an address, asked as a container asks.
+/// Does a reverse DNS lookup from inside a container.
 fn name_of(netns: &Path, question: &str) -> String {
     let socket = within(netns, || std::net::UdpSocket::bind("0.0.0.0:0").unwrap());
     let wait = std::time::Duration::from_secs(3);
@@ -221,7 +221,7 @@ fn published(address: &str, published: u32) -> PortConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn published_ports_answer_where_they_are_published_and_see_who_calls() {
+async fn published_ports_use_their_host_address_and_keep_the_client_address() {
     let lab = Lab::new(1).await;
     let host = &lab.hosts[0];
     host.ensure_bridge(&default_bridge()).await.unwrap();
@@ -235,7 +235,7 @@ async fn published_ports_answer_where_they_are_published_and_see_who_calls() {
         ..container("web", vec![on("bridge")])
     };
     let web = host.ensure_sandbox(&web).await.unwrap();
-    tell_callers(&web.netns, 80);
+    serve_client_address(&web.netns, 80);
     let any = web.host_ports[2].published_port;
     assert!(any > 1024);
     for port in [8080, any] {
@@ -247,7 +247,7 @@ async fn published_ports_answer_where_they_are_published_and_see_who_calls() {
         let caller = fetch(&lab.netns(1), &format!("127.0.0.1:{port}")).unwrap();
         assert_eq!(caller, "172.17.0.1");
     }
-    // Itself, a neighbour, and somebody on another bridge.
+    // Clients: the container itself, one on the same bridge, and one on another bridge.
     let near = host
         .ensure_sandbox(&container("near", vec![on("bridge")]))
         .await
@@ -337,7 +337,7 @@ async fn a_restart_of_the_agent_keeps_bridges_containers_and_tasks() {
         old.close().await;
         drop(old);
         let new = lab.start(1).await;
-        let kept = new.reconcile_own(vec![mynet.clone()], vec![web.clone()]);
+        let kept = new.reconcile_standalone(vec![mynet.clone()], vec![web.clone()]);
         kept.await.unwrap();
         assert_eq!(new.ensure_sandbox(&web).await.unwrap(), first);
         new.reconcile(vec![task.clone()]).await.unwrap();
@@ -351,7 +351,7 @@ async fn a_restart_of_the_agent_keeps_bridges_containers_and_tasks() {
     let (_, links) = command(&lab.netns(1), "ip -o link");
     // Loopback, uplink, two bridges, a link to each container.
     assert_eq!(links.lines().count(), 6, "{links}");
-    // The swarm goes, the person's containers stay.
+    // Leaving the swarm removes tasks and keeps standalone containers.
     lab.hosts[0].teardown().await.unwrap();
     assert!(fetch(&lab.switch(), "192.0.2.1:8090").is_err());
     assert_eq!(fetch(&lab.switch(), "192.0.2.1:8080").unwrap(), "web");
@@ -361,7 +361,7 @@ async fn a_restart_of_the_agent_keeps_bridges_containers_and_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bridge_that_somebody_removes_comes_back_with_its_containers() {
+async fn a_deleted_bridge_is_restored_with_its_containers() {
     let lab = Lab::new(1).await;
     let host = &lab.hosts[0];
     let mut named = bridge("mynet");
@@ -435,15 +435,15 @@ async fn a_container_is_on_overlays_and_bridges_at_once() {
     let near = host.ensure_sandbox(&near).await.unwrap();
     serve(&near.netns, 80, "near");
     let overlay = SandboxAttachment::new(view.network.id.as_str().into(), "10.77.0.11/24");
-    let on_both = |places| SandboxSpec {
+    let on_both = |attachments| SandboxSpec {
         host_ports: vec![port(8080, 80)],
-        ..container("web", places)
+        ..container("web", attachments)
     };
     let alone = on_both(vec![overlay.clone()]);
     let both = on_both(vec![overlay, on("idmynet")]);
     let first = host.ensure_sandbox(&alone).await.unwrap();
     serve(&first.netns, 80, "web");
-    // Its way out is the gateway bridge while it has no other.
+    // Egress uses the gateway bridge only while the container has no other bridge.
     for (wanted, by_gateway) in [(&both, false), (&alone, true), (&both, false)] {
         let made = host.ensure_sandbox(wanted).await.unwrap();
         assert_eq!(made.gateway_addr.is_some(), by_gateway);
@@ -487,7 +487,7 @@ async fn bridges_work_behind_a_firewall_with_and_without_br_netfilter() {
             let setting = "/proc/sys/net/bridge/bridge-nf-call-iptables";
             std::fs::write(setting, filtered).unwrap();
         });
-        // The kernel tells nobody of that setting, but of this.
+        // That sysctl causes no netlink notification, so trigger one.
         assert!(command(&netns, "ip link set lo down; ip link set lo up").0);
         eventually(filtered, || {
             fetch(&near.netns, &to_web).is_ok()

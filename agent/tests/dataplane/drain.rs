@@ -9,7 +9,8 @@ use swarm_agent::network::{Dataplane, Sandbox};
 
 use super::lab::*;
 
-/// A listener in `server`, and both ends of a connection to it from `client`, which has the smallest receive buffer.
+/// A listener in `server`, and both ends of a connection to it from `client`, which has the
+/// smallest receive buffer.
 fn connect(client: &Sandbox, server: &Sandbox) -> (TcpListener, TcpStream, TcpStream) {
     let addr: SocketAddr = "10.77.0.12:80".parse().unwrap();
     let listener = within(&server.netns, || TcpListener::bind(addr).unwrap());
@@ -32,7 +33,7 @@ async fn a_held_response_is_delivered_even_if_the_application_keeps_the_connecti
     client.write_all(b"?").unwrap();
     let begin = Instant::now();
     lab.hosts[1]
-        .callers_gone(&owner(12), Duration::ZERO, &|_| {})
+        .drain_sandbox(&owner(12), Duration::ZERO, &|_| {})
         .await;
     server.write_all(b"!").unwrap();
     client.read_exact(&mut [0]).unwrap();
@@ -48,7 +49,7 @@ async fn a_drained_sandbox_delivers_what_its_container_wrote_before_it_exited() 
     let (lab, _, one, two) = two_hosts().await;
     let (listener, mut client, mut server) = connect(&one, &two);
     let (host, task) = (&lab.hosts[1], owner(12));
-    host.callers_gone(&task, Duration::ZERO, &|_| {}).await;
+    host.drain_sandbox(&task, Duration::ZERO, &|_| {}).await;
     server.write_all(&RESPONSE).unwrap();
     drop((listener, server));
     let mut removal = host.remove_sandbox(&task);

@@ -13,7 +13,7 @@ use swarm_proto::v1::{EndpointEntry, PortConfig, PortProtocol, ServiceEntry};
 
 use super::lab::*;
 
-/// The ingress network of that many nodes, with port 8080 of "web" for TCP and UDP.
+/// Returns an ingress network with `nodes` nodes, where "web" publishes TCP and UDP port 8080.
 fn ingress(nodes: u8) -> NetworkView {
     let mut view = network("i", "10.255.0.0/16", 5900, false);
     view.network.spec.as_mut().unwrap().ingress = true;
@@ -63,7 +63,7 @@ fn publish(view: &mut NetworkView, ports: &[(&str, u32)]) {
     }
 }
 
-/// Task n on that host, published.
+/// Adds the published task `n` on `host`, and returns its sandbox spec.
 fn add_published(view: &mut NetworkView, n: u8, host: u8) -> SandboxSpec {
     let web = view.services["web"].clone();
     add_task(view, n, host);
@@ -83,7 +83,7 @@ fn add_published(view: &mut NetworkView, n: u8, host: u8) -> SandboxSpec {
     }
 }
 
-/// Says to everybody, over TCP and UDP, from which address and port he calls, behind its own name.
+/// Starts TCP and UDP servers that reply with `name` and the client's address and port.
 fn answer(sandbox: &Sandbox, name: &'static str) {
     let (tcp, udp) = within(&sandbox.netns, || {
         let any = (Ipv4Addr::UNSPECIFIED, 80);
@@ -105,9 +105,9 @@ fn answer(sandbox: &Sandbox, name: &'static str) {
     });
 }
 
-/// Who answers, and the address that he has seen.
-fn ask(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
-    let said = match udp {
+/// Sends a request, and returns the server's name and the client address that it saw.
+fn request(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
+    let response = match udp {
         false => fetch(from, to)?,
         true => within(from, || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -119,7 +119,7 @@ fn ask(from: &Path, to: &str, udp: bool) -> std::io::Result<(String, String)> {
             std::io::Result::Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
         })?,
     };
-    let (name, seen) = said.split_once(' ').unwrap_or_default();
+    let (name, seen) = response.split_once(' ').unwrap_or_default();
     let seen = seen.split(':').next().unwrap_or_default();
     Ok((name.to_owned(), seen.to_owned()))
 }
@@ -129,7 +129,7 @@ async fn make(lab: &Lab, host: usize, spec: &SandboxSpec) -> Sandbox {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_answers_and_the_task_sees_who_calls() {
+async fn every_node_forwards_a_published_port_and_keeps_the_client_address() {
     let lab = Lab::new(3).await;
     let mut view = ingress(3);
     let specs = [
@@ -144,25 +144,25 @@ async fn every_node_answers_and_the_task_sees_who_calls() {
         for node in 1..=3 {
             let node = format!("192.0.2.{node}:8080");
             for _ in 0..10 {
-                let (name, seen) = ask(&lab.switch(), &node, udp).expect(&node);
+                let (name, seen) = request(&lab.switch(), &node, udp).expect(&node);
                 assert_eq!(seen, "192.0.2.254", "{node} {udp}");
                 *counts.entry(name).or_insert(0) += 1;
             }
             // From another node, and from the node itself.
             for caller in 1..=3 {
-                let (_, seen) = ask(&lab.netns(caller), &node, udp).expect(&node);
+                let (_, seen) = request(&lab.netns(caller), &node, udp).expect(&node);
                 assert_eq!(seen, format!("192.0.2.{caller}"), "{node} {udp}");
             }
         }
         assert_eq!(counts.len(), 2);
         assert!(counts.values().all(|count| *count == 15), "{counts:?}");
-        ask(&lab.netns(1), "127.0.0.1:8080", udp).unwrap();
+        request(&lab.netns(1), "127.0.0.1:8080", udp).unwrap();
     }
     lab.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_client_port_may_call_by_all_nodes_at_once() {
+async fn one_client_port_can_connect_through_all_nodes_at_once() {
     let lab = Lab::new(3).await;
     let mut view = ingress(3);
     let spec = add_published(&mut view, 11, 3);
@@ -215,7 +215,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr) -> TcpStream {
     let made = made.into_raw_fd();
     bind(made, &SockaddrStorage::from(from)).unwrap();
     connect(made, &SockaddrStorage::from(to)).unwrap();
-    // SAFETY: just made, and known to nobody else.
+    // SAFETY: `into_raw_fd` released the descriptor, so it has no other owner.
     let stream = unsafe { TcpStream::from_raw_fd(made) };
     stream
         .set_read_timeout(Some(Duration::from_secs(3)))
@@ -224,7 +224,7 @@ fn connect_from(from: SocketAddr, to: SocketAddr) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_calls_its_own_node_and_itself() {
+async fn a_task_reaches_its_own_published_port_through_any_node() {
     let lab = Lab::new(2).await;
     let mut view = ingress(2);
     let spec = add_published(&mut view, 11, 1);
@@ -233,14 +233,14 @@ async fn a_container_calls_its_own_node_and_itself() {
     answer(&task, "one");
     for udp in [false, true] {
         for node in ["192.0.2.1:8080", "192.0.2.2:8080"] {
-            assert_eq!(ask(&task.netns, node, udp).expect(node).0, "one");
+            assert_eq!(request(&task.netns, node, udp).expect(node).0, "one");
         }
     }
     lab.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_published_is_not_reached_and_nothing_begins_at_a_task() {
+async fn ingress_exposes_only_published_ports_and_tasks_cannot_open_connections() {
     let lab = Lab::new(2).await;
     let mut view = ingress(2);
     let specs = [
@@ -254,11 +254,11 @@ async fn what_is_not_published_is_not_reached_and_nothing_begins_at_a_task() {
     serve(&lab.netns(2), 82, "of the host");
     assert!(fetch(&lab.netns(2), "10.255.1.11:81").is_err());
     assert!(fetch(&two.netns, "10.255.1.11:81").is_err());
-    // Whoever adds a route finds no way into the host.
+    // Adding a route does not let a task reach the host.
     let script = "ip route add 10.255.0.0/16 dev swarm_ingress";
     assert!(command(&one.netns, script).0);
     assert!(fetch(&one.netns, "10.255.0.102:82").is_err());
-    // Nor past the published port: that may be open at one address only.
+    // Nor can a client bypass the published port, which may be limited to one host address.
     serve(&one.netns, 80, "published");
     serve(&two.netns, 80, "published");
     assert!(fetch(&lab.switch(), "192.0.2.2:8080").is_ok());
@@ -268,14 +268,14 @@ async fn what_is_not_published_is_not_reached_and_nothing_begins_at_a_task() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_container_answers_for_another() {
+async fn a_task_cannot_hijack_the_ingress_address_of_another() {
     let lab = Lab::new(2).await;
     let mut view = ingress(2);
     let specs = [
         add_published(&mut view, 11, 1),
         add_published(&mut view, 12, 2),
     ];
-    // It has its place, and is not asked.
+    // Task 11 is attached but gets no requests.
     edit(&mut view, 11, |row| row.ready = false);
     lab.set_network(&view).await;
     let thief = make(&lab, 1, &specs[0]).await;
@@ -286,14 +286,14 @@ async fn no_container_answers_for_another() {
     let known = command(&lab.netns(1), "ip neighbour show 10.255.1.12");
     assert!(known.1.contains("PERMANENT"), "{known:?}");
     for _ in 0..5 {
-        let (name, _) = ask(&lab.switch(), "192.0.2.1:8080", false).unwrap();
+        let (name, _) = request(&lab.switch(), "192.0.2.1:8080", false).unwrap();
         assert_eq!(name, "right");
     }
     lab.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_remove_is_put_back() {
+async fn deleted_ingress_routes_and_interfaces_are_restored() {
     let lab = Lab::new(2).await;
     let mut view = ingress(2);
     let spec = add_published(&mut view, 11, 2);
@@ -319,7 +319,7 @@ async fn what_others_remove_is_put_back() {
         assert!(command(&netns, remove).0, "{remove}");
         eventually(remove, || command(&netns, is_there).0);
         eventually(remove, || {
-            ask(&lab.switch(), "192.0.2.1:8080", false).is_ok()
+            request(&lab.switch(), "192.0.2.1:8080", false).is_ok()
         });
     }
     lab.end().await;
@@ -341,27 +341,27 @@ async fn ports_follow_the_table_and_connections_stay() {
     lab.set_network(&view).await;
     for udp in [false, true] {
         for _ in 0..6 {
-            assert_eq!(ask(&lab.switch(), "192.0.2.1:8080", udp).unwrap().0, "two");
+            assert_eq!(request(&lab.switch(), "192.0.2.1:8080", udp).unwrap().0, "two");
         }
     }
     edit(&mut view, 12, |row| row.ready = false);
     lab.set_network(&view).await;
-    let refused = ask(&lab.switch(), "192.0.2.1:8080", false).unwrap_err();
+    let refused = request(&lab.switch(), "192.0.2.1:8080", false).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
     edit(&mut view, 12, |row| row.ready = true);
     publish(&mut view, &[("127.0.0.1", 9090)]);
     lab.set_network(&view).await;
-    assert!(ask(&lab.switch(), "192.0.2.1:8080", false).is_err());
-    assert!(ask(&lab.switch(), "192.0.2.1:9090", false).is_err());
+    assert!(request(&lab.switch(), "192.0.2.1:8080", false).is_err());
+    assert!(request(&lab.switch(), "192.0.2.1:9090", false).is_err());
     assert_eq!(
-        ask(&lab.netns(1), "127.0.0.1:9090", false).unwrap().0,
+        request(&lab.netns(1), "127.0.0.1:9090", false).unwrap().0,
         "two"
     );
     lab.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_that_a_program_has_is_its_own_and_it_is_named() {
+async fn a_port_in_use_by_a_host_process_is_left_alone_and_reported() {
     let lab = Lab::new(2).await;
     serve(&lab.netns(1), 8080, "mine");
     let mut view = ingress(2);
@@ -370,15 +370,15 @@ async fn a_port_that_a_program_has_is_its_own_and_it_is_named() {
     answer(&make(&lab, 2, &spec).await, "one");
     assert_eq!(fetch(&lab.switch(), "192.0.2.1:8080").unwrap(), "mine");
     assert_eq!(
-        ask(&lab.switch(), "192.0.2.2:8080", false).unwrap().0,
+        request(&lab.switch(), "192.0.2.2:8080", false).unwrap().0,
         "one"
     );
     let mut problems = lab.hosts[0].problems();
-    let told = problems.wait_for(|all| {
+    let reported = problems.wait_for(|all| {
         let mut all = all.iter();
         all.any(|one| one.starts_with("port 8080/tcp of service web is not open on this node"))
     });
-    tokio::time::timeout(Duration::from_secs(10), told)
+    tokio::time::timeout(Duration::from_secs(10), reported)
         .await
         .unwrap()
         .unwrap();
@@ -392,18 +392,18 @@ async fn a_restart_of_the_agent_interrupts_no_published_port() {
     let spec = add_published(&mut view, 11, 2);
     lab.set_network(&view).await;
     answer(&make(&lab, 2, &spec).await, "one");
-    let ask_both = |lab: &Lab| {
+    let request_both = |lab: &Lab| {
         for node in 1..=2 {
             let node = format!("192.0.2.{node}:8080");
-            assert_eq!(ask(&lab.switch(), &node, false).expect(&node).0, "one");
+            assert_eq!(request(&lab.switch(), &node, false).expect(&node).0, "one");
         }
     };
-    ask_both(&lab);
+    request_both(&lab);
     for host in [1, 2] {
         let old = lab.hosts.remove(host - 1);
         old.close().await;
         drop(old);
-        ask_both(&lab);
+        request_both(&lab);
         let new = lab.start(host).await;
         let own = SandboxSpec {
             owner: Owner::Node,
@@ -418,9 +418,9 @@ async fn a_restart_of_the_agent_interrupts_no_published_port() {
             .await
             .unwrap();
         lab.hosts.insert(host - 1, new);
-        ask_both(&lab);
+        request_both(&lab);
         lab.hosts[host - 1].set_network(view.clone()).await.unwrap();
-        ask_both(&lab);
+        request_both(&lab);
     }
     lab.end().await;
 }

@@ -1,4 +1,4 @@
-//! Networks of IPv6, between hosts that reach each other over IPv4.
+//! IPv6 overlay networks on an IPv4 underlay.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -25,13 +25,13 @@ async fn containers_of_an_ipv6_network_find_each_other_and_their_services() {
         let (found, code) = resolve_as(kind, &one.netns, name).unwrap();
         assert_eq!((found, &*code), (addrs(expected), "NoError"), "{name}");
     }
-    // Who is behind the virtual address: the container itself, too.
+    // The VIP's backends include the client container itself.
     let served = || -> BTreeSet<String> {
         let answers = (0..4).filter_map(|_| fetch(&one.netns, "[fd77::200]:80").ok());
         answers.collect()
     };
     assert_eq!(served(), ["one", "two"].map(str::to_owned).into());
-    // The next agent finds all of it, and goes on from there.
+    // A restarted agent adopts the network and keeps updating it.
     let old = lab.hosts.remove(0);
     old.close().await;
     drop(old);
@@ -46,7 +46,7 @@ async fn containers_of_an_ipv6_network_find_each_other_and_their_services() {
     lab.set_network(&view).await;
     let refused = fetch(&one.netns, "[fd77::200]:80").unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
-    // Where there is nothing of IPv6, there are no rules for it.
+    // An IPv4-only sandbox gets no IPv6 rules.
     let mut other = network("b", "10.78.0.0/24", 5001, false);
     add_task(&mut other, 13, 1);
     lab.set_network(&other).await;

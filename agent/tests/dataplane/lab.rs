@@ -1,4 +1,4 @@
-//! Hosts on a switch, networks and tasks for them.
+//! Test fixtures: simulated hosts on a switch, with helpers for networks, tasks and traffic.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -45,8 +45,8 @@ pub fn within<T: Send>(netns: &Path, inside: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Whether a program succeeds in that namespace, and what it prints. Its complaints count only if it fails: `ip` has some
-/// whenever another test makes a namespace.
+/// Runs a shell command in a namespace and returns (success, output). Includes stderr only on
+/// failure, because `ip` prints warnings while another test creates a namespace.
 pub fn command(netns: &Path, command: &str) -> (bool, String) {
     within(netns, || {
         let output = Command::new("sh").args(["-c", command]).output().unwrap();
@@ -63,7 +63,7 @@ pub fn command(netns: &Path, command: &str) -> (bool, String) {
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
-/// Some hosts on one switch, 192.0.2.1, .2 …; the switch is 192.0.2.254, and is the outside.
+/// Hosts 192.0.2.1, .2, … on one switch. The switch, 192.0.2.254, acts as the external network.
 pub struct Lab {
     pub name: String,
     pub dir: tempfile::TempDir,
@@ -112,14 +112,14 @@ impl Lab {
         self.dir.path().join(format!("h{host}"))
     }
 
-    /// What the hosts' resolver file says from now on.
+    /// Replaces the hosts' resolv.conf.
     pub fn set_resolv_conf(&self, text: &str) {
         let new = self.dir.path().join("new");
         std::fs::write(&new, text).unwrap();
         std::fs::rename(new, self.dir.path().join("resolv.conf")).unwrap();
     }
 
-    /// A new agent on that host.
+    /// Starts a data plane on `host`, as a new agent would.
     pub async fn start(&self, host: usize) -> Arc<KernelDataplane> {
         let resolv_conf = self.dir.path().join("resolv.conf");
         if !resolv_conf.exists() {
@@ -169,7 +169,7 @@ impl Lab {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        // After a failed test, too: mounts and helpers must not stay.
+        // Clean up mounts and helper processes even after a failed test.
         let dir = self.dir.path().display();
         let _ = Command::new("sh")
             .args([
@@ -220,7 +220,7 @@ pub fn owner(n: u8) -> Owner {
     Owner::Task(task_id(n))
 }
 
-/// Task n of service "web" on that host, with the address of the subnet that ends in n.
+/// Adds task `n` of service "web" on `host`, with the subnet address that ends in `n`.
 pub fn add_task(view: &mut NetworkView, n: u8, host: u8) {
     let task = task_id(n);
     let vni = view.network.subnets[0].vni;
@@ -272,7 +272,7 @@ pub fn spec(views: &[&NetworkView], n: u8) -> SandboxSpec {
     }
 }
 
-/// Serves `text` to everyone who connects, until the process ends.
+/// Sends `text` to every client, until the process exits.
 pub fn serve(netns: &Path, port: u16, text: &'static str) {
     serve_at(netns, (Ipv4Addr::UNSPECIFIED, port).into(), text);
 }
@@ -323,7 +323,7 @@ pub fn edit(view: &mut NetworkView, n: u8, change: impl FnOnce(&mut EndpointEntr
     change(Arc::make_mut(entry));
 }
 
-/// Addresses and response code for a name, asked as a container asks.
+/// Resolves a name from inside a container, and returns the addresses and the response code.
 pub fn resolve(netns: &Path, name: &str) -> Option<(Vec<IpAddr>, String)> {
     resolve_as(RecordType::A, netns, name)
 }
@@ -355,7 +355,7 @@ pub fn addrs(texts: &[&str]) -> Vec<IpAddr> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// Waits for the helper of a run directory and returns its number.
+/// Returns the PID of the DNS helper that uses `run_dir`, if it is running.
 pub fn helper(run_dir: &Path) -> Option<i32> {
     let dir = run_dir.to_str().unwrap();
     std::fs::read_dir("/proc")
@@ -379,7 +379,7 @@ pub fn port(published: u32, target: u32) -> PortConfig {
     }
 }
 
-/// Until the fact holds; fails after ten seconds.
+/// Polls until `fact` is true; panics after ten seconds.
 #[track_caller]
 pub fn eventually(what: &str, mut fact: impl FnMut() -> bool) {
     let begin = Instant::now();

@@ -1,4 +1,4 @@
-//! The real dataplane in the real kernel. Each "host" is a network namespace; needs root.
+//! Tests of the data plane against the real kernel. Each "host" is a network namespace; needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -7,6 +7,6 @@ mod drain;
 mod ingress;
 mod ipv6;
 mod lab;
-mod names;
+mod dns;
 mod traffic;
-mod upkeep;
+mod repair;

@@ -1,4 +1,4 @@
-//! Packets between containers, hosts and the outside.
+//! Traffic between containers, hosts and external networks.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -105,7 +105,7 @@ async fn a_service_without_a_backend_refuses_at_once() {
     let refused = begin.elapsed();
     let (reached, _) = command(&one.netns, "ping -c1 -W3 10.77.0.200");
     assert!(!reached);
-    // (ping itself waits a second for more answers.)
+    // Only the TCP attempt is timed, because ping waits a second for more replies.
     assert!(refused < Duration::from_millis(500), "{refused:?}");
     edit(&mut view, 11, |endpoint| endpoint.ready = true);
     lab.set_network(&view).await;
@@ -142,7 +142,7 @@ async fn datagrams_leave_a_withdrawn_backend_at_once() {
     edit(&mut view, withdrawn, |endpoint| endpoint.draining = true);
     lab.set_network(&view).await;
     assert_ne!(ask(), first);
-    // Also one that was withdrawn while no agent ran.
+    // The flow also leaves a backend that was withdrawn while no agent ran.
     lab.hosts.remove(0).close().await;
     for task in [11, 12] {
         edit(&mut view, task, |endpoint| {
@@ -160,7 +160,7 @@ async fn datagrams_leave_a_withdrawn_backend_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn internal_networks_have_no_way_out_and_others_are_masqueraded() {
+async fn internal_networks_have_no_egress_and_others_are_masqueraded() {
     let lab = Lab::new(1).await;
     let mut open = network("a", "10.77.0.0/24", 5000, false);
     let mut closed = network("b", "10.78.0.0/24", 5001, true);
@@ -184,7 +184,7 @@ async fn internal_networks_have_no_way_out_and_others_are_masqueraded() {
         "{links}"
     );
     assert!(fetch(&shut.netns, "192.0.2.254:7000").is_err());
-    // Its peer on both networks has the gateway's link last.
+    // In the container on both networks, the gateway interface comes last.
     let (_, links) = command(&both.netns, "ip -o addr");
     for fact in [
         "eth0    inet 10.78.0.11",
@@ -215,7 +215,7 @@ async fn a_restart_of_the_agent_interrupts_neither_packets_nor_names() {
     let netns = one.netns.clone();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let stopped = Arc::clone(&stop);
-    // Connections by the virtual address, questions, and an even stream of pings, all without a single failure.
+    // VIP connections, DNS queries and a steady stream of pings must all succeed.
     let traffic = std::thread::spawn(move || {
         let mut done = 0;
         while !stopped.load(Ordering::Relaxed) {
@@ -256,7 +256,7 @@ async fn a_restart_of_the_agent_interrupts_neither_packets_nor_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_agent_removes_what_belongs_to_nobody() {
+async fn a_restarted_agent_removes_orphaned_sandboxes() {
     let (mut lab, view, one, _) = two_hosts().await;
     let old = lab.hosts.remove(0);
     old.close().await;
@@ -290,7 +290,7 @@ async fn the_last_sandbox_takes_its_network_with_it() {
     for trace in ["4789", "vx", "swg", "02:42:0a"] {
         assert!(!found.contains(trace), "{trace} is left: {found}");
     }
-    // The other node's entries go with the table.
+    // The other node removes its forwarding entries when the table changes.
     let mut view = view;
     view.endpoints.remove(&task_id(11));
     lab.hosts[1].set_network(view).await.unwrap();
@@ -398,7 +398,7 @@ async fn host_ports(bridged_packets_are_filtered: &str) {
         .ensure_sandbox(&spec(&[&view], 12))
         .await
         .unwrap();
-    // The ports are found again.
+    // A restarted agent adopts the ports.
     let old = lab.hosts.remove(0);
     old.close().await;
     drop(old);
@@ -421,7 +421,7 @@ async fn host_ports(bridged_packets_are_filtered: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_of_the_overlay_is_flooded_onto_the_underlay() {
     let (lab, _, one, two) = two_hosts().await;
-    // Every frame on the switch.
+    // Capture every frame on the switch.
     let capture = within(&lab.switch(), || {
         // SAFETY: plain system call; the result is checked.
         let fd = unsafe {
@@ -432,12 +432,12 @@ async fn nothing_of_the_overlay_is_flooded_onto_the_underlay() {
             )
         };
         assert!(fd >= 0);
-        // SAFETY: the descriptor has just been opened and belongs to nobody else.
+        // SAFETY: the descriptor was just opened and has no other owner.
         unsafe { <File as std::os::fd::FromRawFd>::from_raw_fd(fd) }
     });
     assert!(command(&one.netns, "ping -c3 -i0.05 -W2 10.77.0.12").0);
     assert!(command(&two.netns, "ping -c3 -i0.05 -W2 10.77.0.11").0);
-    // Nobody has this address, and nobody is asked for it; broadcasts stay where they are.
+    // Neither ARP for an unused address nor a broadcast may leave the host.
     assert!(!command(&one.netns, "ping -c1 -W1 10.77.0.99").0);
     let _ = command(&one.netns, "ping -b -c1 -W1 10.77.0.255");
     let (mut carried, mut frame) = (0, [0; 2000]);
@@ -454,7 +454,7 @@ async fn nothing_of_the_overlay_is_flooded_onto_the_underlay() {
             carried += 1;
             let inner = &frame[50..];
             assert_eq!(inner[0] & 1, 0, "a flooded frame");
-            assert_eq!(inner[..3], [2, 0x42, 10], "a frame to somebody unknown");
+            assert_eq!(inner[..3], [2, 0x42, 10], "a frame to an unknown MAC address");
             assert_eq!(inner[12..14], [8, 0], "only IP is carried");
         }
     }
@@ -463,7 +463,7 @@ async fn nothing_of_the_overlay_is_flooded_onto_the_underlay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_replica_more_costs_little() {
+async fn adding_a_replica_is_cheap() {
     let (lab, mut view, one, _) = two_hosts().await;
     let mut times = Vec::new();
     for n in 20..40 {
@@ -517,7 +517,7 @@ async fn one_replica_more_costs_little() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_network_of_several_subnets_and_its_own_packet_size_is_one() {
+async fn a_network_connects_several_subnets_with_a_custom_mtu() {
     let lab = Lab::new(2).await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     let mut other = network("a", "10.79.0.0/24", 5001, false);
@@ -574,7 +574,7 @@ async fn an_address_that_moves_to_another_node_is_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_and_specs_that_make_no_sense_change_nothing() {
+async fn invalid_tables_and_specs_change_nothing() {
     let lab = Lab::new(1).await;
     let host = &lab.hosts[0];
     let mut view = network("a", "10.77.0.0/24", 5000, false);

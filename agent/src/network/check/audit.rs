@@ -1,7 +1,8 @@
-//! Compares what the kernel has with the tables.
+//! Compares the kernel state of networks and sandboxes with the endpoint tables.
 //!
-//! What is ours alone is put back: a network's namespace, and our packet rules in a sandbox. A container's links, addresses
-//! and routes are only named, since its program may have changed them on purpose.
+//! State that only the data plane may change is repaired: a network's namespace and our nftables
+//! rules in a sandbox. Changes to a container's interfaces, addresses and routes are only reported,
+//! because the application may have made them on purpose.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,16 +17,16 @@ use crate::network::overlay::{Overlay, endpoint_addr, mac_of, mac_text};
 use crate::network::sandbox::LiveSandbox;
 use crate::network::{NetworkError, NetworkView, failed_to, lb};
 
-const WHO_WAS_IT: &str = "nothing; if it happens again, look for the program that changes it";
-const ANEW: &str = "undo that in the container, or give the service new ones: `swarm service update --force SERVICE`";
-/// Number of the loopback link.
+const REPAIRED_ADVICE: &str = "no action needed; if it happens again, find the program that changes it";
+const BROKEN_ADVICE: &str = "undo the change in the container, or replace the service's tasks: `swarm service update --force SERVICE`";
+/// Interface index of loopback.
 const LOOPBACK: u32 = 1;
 
-/// What is not as it should be.
+/// Audits all networks and sandboxes, and returns the faults found or repaired.
 pub fn all(inner: &Inner) -> Vec<Hop> {
     let mut found = Vec::new();
     let failed = |kind: HopKind, error: NetworkError| {
-        vec![kind.broken(error.to_string(), "swarmd's log on this node says more")]
+        vec![kind.broken(error.to_string(), "see swarmd's log on this node for details")]
     };
     for (id, slot) in inner.all_networks() {
         if let (Some(overlay), Some(view)) = (slot.lock().as_mut(), inner.view(&id)) {
@@ -52,14 +53,14 @@ fn network(
         .read_back()
         .map_err(failed_to(format!("read the network {name}")))?;
     inner.sync_network(overlay, id)?;
-    // The rest follows from the first, most times.
-    let told = changed.first().map(|first| {
+    // Report only the first change: it usually causes the others.
+    let first_change = changed.first().map(|first| {
         HopKind::Forwarding.mended(
-            format!("network {name}: {first}; swarmd has put it right"),
-            WHO_WAS_IT,
+            format!("network {name}: {first}; swarmd repaired it"),
+            REPAIRED_ADVICE,
         )
     });
-    Ok(told.into_iter().collect())
+    Ok(first_change.into_iter().collect())
 }
 
 fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkError> {
@@ -71,13 +72,13 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
         .trim_end_matches(&format!(".{owner}"))
         .to_owned();
     let failed = || failed_to(format!("read the network of {name}"));
-    let mut put_back = |kind: HopKind, what: &str| {
+    let mut report_repair = |kind: HopKind, what: &str| {
         found.push(
             kind.mended(
                 format!(
-                    "the packet rules of {name} for {what} were changed; swarmd has put them right"
+                    "the nftables rules of {name} for {what} were changed; swarmd restored them"
                 ),
-                WHO_WAS_IT,
+                REPAIRED_ADVICE,
             )
             .of(owner.as_str()),
         );
@@ -87,22 +88,22 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
             && !lb::is_intact(&live.netns.nft, family, balance).map_err(failed())?
         {
             live.balance = None;
-            inner.balance_one(live, &[])?;
-            put_back(HopKind::Balancer, "names and load balancing");
+            inner.sync_load_balancer(live, &[])?;
+            report_repair(HopKind::Balancer, "DNS and load balancing");
         }
     }
     if !live.filters_are_intact().map_err(failed())? {
         live.filters = None;
         inner.filter(live)?;
-        put_back(HopKind::Policy, "the policy");
+        report_repair(HopKind::Policy, "the network policy");
     }
     for (id, _) in live.plan.attachments.clone() {
-        // Routes that could not be written are tried again. If that fails, the reason is found below.
+        // Retry routes that could not be written. If this fails, `first_fault` reports the cause.
         let _ = inner.route(live, &id);
     }
     for (id, routed) in &live.routed {
         if let (Some(view), Some(link)) = (inner.view(id), live.links.get(id)) {
-            let place = Place {
+            let endpoint = EndpointAudit {
                 route: &live.netns.route,
                 view: &view,
                 task: owner.as_str(),
@@ -111,25 +112,25 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
                 own: live.plan.addrs(id),
                 subnets: &routed.subnets,
             };
-            found.extend(place.first_fault().map_err(failed())?.map(|hop| hop.on(id)));
+            found.extend(endpoint.first_fault().map_err(failed())?.map(|hop| hop.on(id)));
         }
     }
     Ok(found)
 }
 
-/// One sandbox on one network.
-struct Place<'a> {
+/// The expected state of one sandbox's endpoint on one network.
+struct EndpointAudit<'a> {
     route: &'a Route,
     view: &'a NetworkView,
     task: &'a str,
-    /// "web.1"
+    /// The display name, such as "web.1".
     name: &'a str,
     link: &'a str,
     own: Vec<IpNet>,
     subnets: &'a [IpNet],
 }
 
-impl Place<'_> {
+impl EndpointAudit<'_> {
     fn first_fault(&self) -> io::Result<Option<Hop>> {
         let Self {
             route,
@@ -138,25 +139,25 @@ impl Place<'_> {
             link: link_name,
             ..
         } = self;
-        let broken = |kind: HopKind, text: String| Ok(Some(kind.broken(text, ANEW).of(self.task)));
+        let broken = |kind: HopKind, text: String| Ok(Some(kind.broken(text, BROKEN_ADVICE).of(self.task)));
         let link = match route.link(link_name)? {
             None => {
                 return broken(
                     HopKind::Link,
-                    format!("the link {link_name} of {name} is gone"),
+                    format!("interface {link_name} of {name} is gone"),
                 );
             }
             Some(link) if !link.up => {
                 return broken(
                     HopKind::Link,
-                    format!("the link {link_name} of {name} is down"),
+                    format!("interface {link_name} of {name} is down"),
                 );
             }
             Some(link) if link.mac != self.own.first().map(|addr| mac_of(addr.addr())) => {
                 return broken(
                     HopKind::Link,
                     format!(
-                        "the link {link_name} of {name} has another Ethernet address than it was given"
+                        "the MAC address of interface {link_name} of {name} was changed"
                     ),
                 );
             }
@@ -176,7 +177,7 @@ impl Place<'_> {
         for addr in addresses
             .iter()
             .map(|(_, addr)| addr.addr())
-            .filter(|addr| self.is_anothers(*addr))
+            .filter(|addr| self.is_peer_address(*addr))
         {
             if let Some(victim) = view.holder(addr) {
                 let text = format!(
@@ -184,7 +185,7 @@ impl Place<'_> {
                     view.short_name(victim)
                 );
                 return Ok(Some(
-                    HopKind::Address.broken(text, ANEW).of(&victim.task_id),
+                    HopKind::Address.broken(text, BROKEN_ADVICE).of(&victim.task_id),
                 ));
             }
         }
@@ -197,14 +198,14 @@ impl Place<'_> {
                 .filter(|row| endpoint_addr(row) == Some(addr))
             {
                 let text = format!(
-                    "{name} sends what is for {} ({addr}) to {}: somebody else has answered for that address",
+                    "{name} sends traffic for {} ({addr}) to {}: wrong or spoofed ARP entry",
                     view.short_name(victim),
                     mac_text(mac)
                 );
                 return broken(HopKind::Address, text);
             }
         }
-        // One address of each subnet, and of each route into one.
+        // Look up one sample address per subnet, and per route into a subnet.
         let routes = route
             .routes()?
             .into_iter()
@@ -212,15 +213,15 @@ impl Place<'_> {
             .chain(self.subnets.iter().copied());
         let samples = routes
             .filter_map(|to| to.hosts().take(3).last())
-            .filter(|addr| self.is_anothers(*addr));
+            .filter(|addr| self.is_peer_address(*addr));
         for addr in samples {
-            match route.way_to(addr) {
+            match route.lookup_route(addr) {
                 Some((by, None)) if by == link || by == LOOPBACK => {}
                 Some((_, Some(gateway))) => {
                     return broken(
                         HopKind::Route,
                         format!(
-                            "a route of {name} sends {addr} to {gateway}, not straight out of {link_name}"
+                            "a route of {name} sends {addr} to {gateway} instead of directly through {link_name}"
                         ),
                     );
                 }
@@ -228,7 +229,7 @@ impl Place<'_> {
                     return broken(
                         HopKind::Route,
                         format!(
-                            "a route of {name} sends {addr} out of another link than {link_name}"
+                            "a route of {name} sends {addr} through an interface other than {link_name}"
                         ),
                     );
                 }
@@ -243,8 +244,8 @@ impl Place<'_> {
         Ok(None)
     }
 
-    /// It is of this network, and not the sandbox's own.
-    fn is_anothers(&self, addr: IpAddr) -> bool {
+    /// Whether `addr` is in this network but is not an address of the sandbox.
+    fn is_peer_address(&self, addr: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&addr))
             && self.own.iter().all(|own| own.addr() != addr)
     }

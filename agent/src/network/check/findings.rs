@@ -1,4 +1,4 @@
-//! What the checks have found last.
+//! Stores the latest results of the network checks and logs new faults.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -7,19 +7,19 @@ use swarm_proto::v1::{Hop, HopKind, HopState};
 
 use crate::timing::MENDED_TOLD;
 
-/// Of one kind; more tell nobody anything new.
-const TOLD_MAX: usize = 32;
+/// Maximum number of broken hops, and of repaired hops, that are reported.
+const REPORTED_MAX: usize = 32;
 
-/// Of this node.
+/// The latest check results of this node.
 #[derive(Debug, Default)]
 pub struct Findings {
     paths: Vec<Hop>,
     broken: Vec<Hop>,
-    /// The oldest first.
-    mended: VecDeque<(Instant, Hop)>,
+    /// Recent repairs, oldest first.
+    repaired: VecDeque<(Instant, Hop)>,
 }
 
-/// Replaces what was known, and logs the faults that are new.
+/// Replaces `known` with `found`, and logs the faults that are new.
 fn replace(known: &mut Vec<Hop>, found: Vec<Hop>) {
     for hop in found
         .iter()
@@ -31,48 +31,48 @@ fn replace(known: &mut Vec<Hop>, found: Vec<Hop>) {
 }
 
 impl Findings {
-    /// How each other node is reached.
+    /// Stores the probe results for the paths to other nodes.
     pub fn set_paths(&mut self, found: Vec<Hop>) {
         replace(&mut self.paths, found);
     }
 
-    /// What an audit has found broken, and what it has mended.
+    /// Stores the faults that an audit found or repaired.
     pub fn set_audited(&mut self, found: Vec<Hop>) {
-        let (mended, mut broken): (Vec<_>, Vec<_>) = found
+        let (repaired, mut broken): (Vec<_>, Vec<_>) = found
             .into_iter()
             .partition(|hop| hop.state() == HopState::Mended);
-        broken.truncate(TOLD_MAX);
+        broken.truncate(REPORTED_MAX);
         replace(&mut self.broken, broken);
-        self.mended
-            .retain(|(at, hop)| at.elapsed() < MENDED_TOLD && !mended.contains(hop));
-        for hop in mended {
+        self.repaired
+            .retain(|(at, hop)| at.elapsed() < MENDED_TOLD && !repaired.contains(hop));
+        for hop in repaired {
             tracing::warn!("{}", hop.text);
-            self.mended.push_back((Instant::now(), hop));
+            self.repaired.push_back((Instant::now(), hop));
         }
-        self.mended
-            .drain(..self.mended.len().saturating_sub(TOLD_MAX));
+        self.repaired
+            .drain(..self.repaired.len().saturating_sub(REPORTED_MAX));
     }
 
-    /// So the last audit has found.
-    pub fn name_server_is_silent(&self) -> bool {
+    /// Whether the last audit found the DNS server unresponsive.
+    pub fn dns_is_unresponsive(&self) -> bool {
         self.broken.iter().any(|hop| hop.kind() == HopKind::Name)
     }
 
-    /// Also what is well.
+    /// Returns all results, including healthy hops.
     pub fn all(&self) -> Vec<Hop> {
-        let mended = self.mended.iter().map(|(at, hop)| Hop {
+        let repaired = self.repaired.iter().map(|(at, hop)| Hop {
             text: format!("{} ({} s ago)", hop.text, at.elapsed().as_secs()),
             ..hop.clone()
         });
         self.broken
             .iter()
             .cloned()
-            .chain(mended)
+            .chain(repaired)
             .chain(self.paths.iter().cloned())
             .collect()
     }
 
-    /// What is not well.
+    /// Returns the broken and the recently repaired hops.
     pub fn faults(&self) -> Vec<Hop> {
         self.all()
             .into_iter()

@@ -1,4 +1,4 @@
-//! Does from inside a container what its program would do: asks for a name, and calls.
+//! Tests a connection from inside a container's namespace: DNS lookup, load balancer, ping and TCP.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,16 +12,16 @@ use swarm_proto::v1::{CheckedPath, Hop, HopKind, Trial};
 use crate::network::host::netns::run_in;
 use crate::network::host::ping::{SMALL, ping};
 use crate::network::inner::Inner;
-use crate::network::lb::{Balance, NAMES_ADDR};
+use crate::network::lb::{Balance, DNS_ADDR};
 use crate::owner::Owner;
 use crate::timing::TRIAL_MAX;
 
-/// The hops that only the caller's node can tell.
+/// Runs a test connection and returns the hops that only the client's node can check.
 pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
     let behind = |error: io::Error| {
         vec![HopKind::Table.broken(
             error.to_string(),
-            "ask again; if it stays so, `swarm info` on this node says whether it hears a manager",
+            "retry; if it persists, check the manager connection with `swarm info` on this node",
         )]
     };
     CheckedPath {
@@ -35,18 +35,18 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         texts.iter().filter_map(|text| text.parse().ok()).collect()
     };
     let (answers, addrs) = (parsed(&trial.answers), parsed(&trial.addrs));
-    let lacks = |what: &str| {
+    let out_of_date = |what: &str| {
         io::Error::other(format!(
-            "this node does not have {what} as the managers have it"
+            "this node's state of {what} is missing or out of date"
         ))
     };
     let network = (&trial.network_id).into();
-    let view = inner.view(&network).ok_or_else(|| lacks("the network"))?;
+    let view = inner.view(&network).ok_or_else(|| out_of_date("the network"))?;
     let row = view
         .endpoints
         .get(trial.to_task_id.as_str())
         .filter(|row| row.addrs().eq(addrs.iter().copied()));
-    let row = row.ok_or_else(|| lacks("the called task"))?;
+    let row = row.ok_or_else(|| out_of_date("the target task"))?;
     let slot = inner
         .sandboxes
         .lock()
@@ -55,7 +55,7 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         .unwrap_or_default();
     let (netns, balance, size) = {
         let slot = slot.lock();
-        let live = slot.as_ref().ok_or_else(|| lacks("the calling task"))?;
+        let live = slot.as_ref().ok_or_else(|| out_of_date("the client task"))?;
         let size = live.routed.get(&network).map_or(SMALL, |routed| {
             routed.mtu.min(routed.path_mtu.unwrap_or(u32::MAX))
         });
@@ -65,20 +65,21 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
             size,
         )
     };
-    let called = view.short_name(row);
+    let target = view.short_name(row);
     run_in(Some(netns.as_fd()), || {
         let mut hops = Vec::new();
-        // Otherwise it is left out of names and balancing on purpose, and the tunnel's hop says why.
-        if !inner.reach.lock().unheard.contains(&row.vtep) {
+        // Without a WireGuard handshake the task is deliberately left out of DNS and load
+        // balancing, and the encryption hop reports the cause.
+        if !inner.reach.lock().without_handshake.contains(&row.vtep) {
             hops.push(name(&trial.name, &answers));
             hops.extend(
                 answers
                     .iter()
-                    .filter_map(|vip| balancer(&balance, *vip, &addrs, &called)),
+                    .filter_map(|vip| balancer(&balance, *vip, &addrs, &target)),
             );
         }
         for addr in addrs.iter().filter(|_| !trial.denied) {
-            hops.push(call(*addr, size, trial.port as u16, &called)?);
+            hops.push(test_connection(*addr, size, trial.port as u16, &target)?);
         }
         Ok(hops)
     })
@@ -96,25 +97,24 @@ fn listed(addrs: &BTreeSet<IpAddr>) -> String {
 fn name(name: &str, expected: &BTreeSet<IpAddr>) -> Hop {
     match resolve(name) {
         Ok(found) if found.is_superset(expected) => {
-            HopKind::Name.well(format!("{name} is {}", listed(&found)))
+            HopKind::Name.well(format!("{name} resolves to {}", listed(&found)))
         }
         Ok(found) => HopKind::Name.broken(
             format!(
-                "{name} is {}, and should be {}",
+                "{name} resolves to {}, expected {}",
                 listed(&found),
                 listed(expected)
             ),
-            "does an alias on another network of the caller hide it? NAME.NETWORK says which is \
-             meant",
+            "an alias on another network of the client may shadow it: use NAME.NETWORK",
         ),
         Err(error) => HopKind::Name.broken(
-            format!("the name server does not answer for {name}: {error}"),
-            "ask again in some seconds: swarmd replaces a silent name server",
+            format!("the DNS server does not respond to a query for {name}: {error}"),
+            "retry in a few seconds: swarmd restarts an unresponsive DNS server",
         ),
     }
 }
 
-/// Over TCP, where no answer is cut short.
+/// Resolves `name` over TCP, so that the response is not truncated.
 fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
     use io::{Read as _, Write as _};
     let mut query = Message::query();
@@ -123,8 +123,8 @@ fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
         RecordType::ANY,
     ));
     let query = query.to_vec().map_err(io::Error::other)?;
-    let mut stream = TcpStream::connect_timeout(&(NAMES_ADDR, 53).into(), TRIAL_MAX)?;
-    // Leaves no socket behind in the container.
+    let mut stream = TcpStream::connect_timeout(&(DNS_ADDR, 53).into(), TRIAL_MAX)?;
+    // Close with a reset, to leave no TIME_WAIT socket in the container.
     rustix::net::sockopt::set_socket_linger(&stream, Some(std::time::Duration::ZERO))?;
     stream.set_read_timeout(Some(TRIAL_MAX))?;
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
@@ -142,22 +142,23 @@ fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
         .collect())
 }
 
-/// `None`: the address is a task's own.
-fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, called: &str) -> Option<Hop> {
+/// Checks that `vip` balances to the target task. Returns `None` if it is not a virtual IP.
+fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &str) -> Option<Hop> {
     let backends: BTreeSet<IpAddr> = balance.get(&vip)?.iter().copied().collect();
-    let text = format!("{vip} leads to {}", listed(&backends));
+    let text = format!("{vip} balances to {}", listed(&backends));
     Some(match backends.is_disjoint(addrs) {
         false => HopKind::Balancer.well(text),
         true => HopKind::Balancer.broken(
-            format!("{text}, not to {called}"),
-            format!("`swarm why {called}`"),
+            format!("{text}, not to {target}"),
+            format!("`swarm why {target}`"),
         ),
     })
 }
 
-/// How many packets of how many are lost, if that is more than chance.
+/// Measures packet loss. Returns (lost, sent) if more than one packet was lost.
 fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
-    /// Few at a time, since many trials run at once. A path that loses three of ten is found 99 times of 100.
+    /// Pings per round; small, because many tests run concurrently. The rounds together detect 30%
+    /// loss with 99% probability.
     const AT_ONCE: usize = 4;
     const ROUNDS: usize = 5;
     let mut lost = 0;
@@ -171,7 +172,7 @@ fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
     Ok(None)
 }
 
-fn call(addr: IpAddr, size: u32, port: u16, called: &str) -> io::Result<Hop> {
+fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Result<Hop> {
     let answers = ping(
         &[SMALL, size, SMALL, size].map(|size| (addr, size)),
         TRIAL_MAX,
@@ -179,41 +180,41 @@ fn call(addr: IpAddr, size: u32, port: u16, called: &str) -> io::Result<Hop> {
     let (small, large) = (answers[0].or(answers[2]), answers[1].or(answers[3]));
     if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
         return Ok(HopKind::Path.broken(
-            format!("{addr} answers, but {lost} of {sent} small packets were lost"),
-            "look for a link between the nodes that is full or faulty: `ip -s link` on both",
+            format!("{addr} responds, but {lost} of {sent} small packets were lost"),
+            "look for a congested or faulty link between the nodes: `ip -s link` on both",
         ));
     }
     let filter = format!(
-        "does {called} or the caller have a packet filter of its own? `nft list ruleset` in their \
-         namespaces"
+        "check for firewall rules in {target} and in the client: `nft list ruleset` in their \
+                 namespaces"
     );
     let connected =
         (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), TRIAL_MAX));
     let probe = HopKind::Probe;
     Ok(match (small, large, connected) {
         (Some(_), None, _) => HopKind::Mtu.broken(
-            format!("{addr} answers small packets, and none of {size} bytes"),
-            format!("has the MTU of the link in {called} or in the caller been changed?"),
+            format!("{addr} responds to small packets, but not to packets of {size} bytes"),
+            format!("check whether the interface MTU in {target} or in the client was changed"),
         ),
-        (.., Some(Ok(_))) => probe.well(format!("{addr} takes a connection at port {port}")),
+        (.., Some(Ok(_))) => probe.well(format!("{addr} accepts connections on port {port}")),
         (.., Some(Err(error))) if error.kind() == io::ErrorKind::ConnectionRefused => probe.broken(
-            format!("{addr} is reached, and nothing listens at port {port}"),
+            format!("{addr} is reachable, but nothing listens on port {port}"),
             format!(
-                "let the program in {called} listen there, at {}",
+                "make the application in {target} listen on that port, at {}",
                 if addr.is_ipv4() { "0.0.0.0" } else { "[::]" }
             ),
         ),
         (_, Some(_), Some(Err(error))) => probe.broken(
-            format!("{addr} answers a ping, and no connection at port {port}: {error}"),
+            format!("{addr} responds to ping, but connecting to port {port} failed: {error}"),
             format!(
-                "{filter}. If not, a network card may spoil checksums (VMware's does): `ethtool \
+                "{filter}. If there are none, a NIC may corrupt checksums (VMware's does): `ethtool \
                  -K LINK tx-checksum-ip-generic off` on both nodes"
             ),
         ),
         (_, Some(took), None) => probe.well(format!(
-            "{addr} answers {size} bytes in {:.1} ms",
+            "{addr} responds to a {size}-byte ping in {:.1} ms",
             took.as_secs_f64() * 1e3
         )),
-        (None, None, _) => probe.broken(format!("{addr} does not answer"), filter),
+        (None, None, _) => probe.broken(format!("{addr} does not respond"), filter),
     })
 }

@@ -7,8 +7,8 @@ fn bridge(prefix: u8) -> Bridge {
     Bridge::new(BridgePlan::gateway(addr, 1500), 1)
 }
 
-fn anywhere() -> BridgePlace {
-    BridgePlace::on(gateway_id())
+fn anywhere() -> BridgeAttachment {
+    BridgeAttachment::on(gateway_id())
 }
 
 fn owner(name: &str) -> Owner {
@@ -46,7 +46,7 @@ proptest! {
 }
 
 #[test]
-fn an_address_rests_before_it_is_given_out_again() {
+fn a_released_address_is_not_reused_immediately() {
     let mut bridge = bridge(24);
     let (one, two) = (owner("one"), owner("two"));
     let first = bridge.lease(&one, &anywhere()).unwrap();
@@ -56,9 +56,9 @@ fn an_address_rests_before_it_is_given_out_again() {
 }
 
 #[test]
-fn an_address_that_is_asked_for_is_given_once() {
+fn a_requested_address_is_leased_only_once() {
     let mut bridge = bridge(24);
-    let at = |last| BridgePlace {
+    let at = |last| BridgeAttachment {
         addr: Some([172, 18, 0, last].into()),
         ..anywhere()
     };
@@ -69,7 +69,7 @@ fn an_address_that_is_asked_for_is_given_once() {
         let refused = bridge.lease(&two, &taken);
         assert!(matches!(refused, Err(NetworkError::AddressTaken)));
     }
-    let elsewhere = BridgePlace {
+    let elsewhere = BridgeAttachment {
         addr: Some([10, 0, 0, 1].into()),
         ..anywhere()
     };

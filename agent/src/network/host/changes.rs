@@ -1,4 +1,4 @@
-//! Tells when links, addresses or routes of this machine change.
+//! Notifies the daemon of changes to the host's interfaces, addresses and routes.
 
 use std::io;
 use std::mem::size_of;
@@ -15,20 +15,20 @@ const GROUPS: i32 = libc::RTMGRP_LINK
     | libc::RTMGRP_IPV6_IFADDR
     | libc::RTMGRP_IPV6_ROUTE;
 
-/// The kernel's news of one network namespace: the one that this was made in.
+/// An rtnetlink subscription in the network namespace where it was created.
 #[derive(Debug)]
 pub struct HostChanges {
     socket: AsyncFd<OwnedFd>,
 }
 
 impl HostChanges {
-    /// Listens from now on. Call it inside a tokio runtime.
+    /// Subscribes to changes. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// The kernel gives no socket.
+    /// Fails if the netlink socket cannot be opened.
     pub fn watch() -> io::Result<Self> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-        // SAFETY: plain system call; the descriptor it returns is owned by nobody else.
+        // SAFETY: plain system call; the returned descriptor has no other owner.
         let socket = unsafe {
             let raw = libc::socket(libc::AF_NETLINK, kind, libc::NETLINK_ROUTE);
             if raw < 0 {
@@ -51,20 +51,20 @@ impl HostChanges {
         if bound < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the descriptor is owned by what is registered, and is the same until that is dropped.
+        // SAFETY: the `OwnedFd` keeps the same open descriptor until it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?;
         Ok(Self { socket })
     }
 
-    /// Returns a moment after something has changed. Dropping the future loses nothing.
+    /// Waits for a change, plus a short debounce delay. Cancel-safe.
     ///
     /// # Errors
-    /// The kernel will tell no more.
+    /// Fails if the netlink socket can no longer be read.
     pub async fn next(&mut self) -> io::Result<()> {
         let _ = self.socket.readable().await?;
         tokio::time::sleep(CHANGES_SETTLE).await;
         let mut ready = self.socket.readable().await?;
-        // What is said does not matter, nor that something was lost because nobody had read for long.
+        // Discard the notifications: their content does not matter, nor does an overflow.
         let mut buffer = [0u8; 4096];
         loop {
             // SAFETY: the pointer and length describe `buffer`, which outlives the call.

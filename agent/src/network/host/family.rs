@@ -1,4 +1,4 @@
-//! The two families of IP addresses: what the kernel's interfaces make of the difference.
+//! IP address families, and the kernel constants and packet offsets that depend on them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,10 +14,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// IPv4 first.
+    /// Both families, IPv4 first.
     pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
 
-    /// Of an address.
+    /// Returns the family of an address.
     pub fn of(addr: IpAddr) -> Self {
         match addr {
             IpAddr::V4(_) => Self::V4,
@@ -32,54 +32,55 @@ impl Family {
         }
     }
 
-    /// `AF_INET` or `AF_INET6`; netfilter has the same numbers.
+    /// Returns `AF_INET` or `AF_INET6`; netfilter uses the same numbers.
     pub fn number(self) -> u8 {
         self.pick(libc::AF_INET, libc::AF_INET6) as u8
     }
 
-    /// Type, as the `nft` program numbers it, and length of an address.
+    /// Returns the `nft` data type and the length in bytes of an address.
     pub fn address(self) -> (u32, u32) {
         self.pick((7, 4), (8, 16))
     }
 
-    /// Where a packet has its source; the destination follows.
+    /// Returns the offset of the source address in the IP header; the destination follows it.
     pub fn source(self) -> u32 {
         self.pick(12, 8)
     }
 
-    /// Bytes of a packet before what it carries.
+    /// Returns the length of the IP header, in bytes.
     pub fn header(self) -> u32 {
         self.pick(20, 40)
     }
 
-    /// The register of what follows an address in register 1: registers of 4 bytes are numbered from 8.
+    /// Returns the 4-byte nftables register that follows an address loaded into register 1.
+    /// The 4-byte registers are numbered from 8.
     pub fn after_address(self) -> u32 {
         self.pick(9, 12)
     }
 
-    /// Protocol number of its ICMP.
+    /// Returns the protocol number of ICMP or ICMPv6.
     pub fn icmp(self) -> u8 {
         self.pick(libc::IPPROTO_ICMP, libc::IPPROTO_ICMPV6) as u8
     }
 
-    /// Code of the ICMP message "port unreachable".
+    /// Returns the ICMP code for "port unreachable".
     pub fn port_unreachable(self) -> u8 {
         self.pick(3, 4)
     }
 
-    /// The addresses that never leave a host.
+    /// Returns the loopback subnet.
     pub fn loopback(self) -> IpNet {
         let v4 = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
         self.pick(v4.into(), IpAddr::from(Ipv6Addr::LOCALHOST).into())
     }
 
-    /// All addresses: where a default route leads.
+    /// Returns the destination of a default route: 0.0.0.0/0 or ::/0.
     pub fn all(self) -> IpNet {
         self.pick(Ipv4Net::default().into(), Ipv6Net::default().into())
     }
 }
 
-/// An address as the kernel has it.
+/// Encodes an address in network byte order.
 pub fn octets(addr: IpAddr) -> Vec<u8> {
     match addr {
         IpAddr::V4(addr) => addr.octets().to_vec(),
@@ -87,7 +88,7 @@ pub fn octets(addr: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The address of 4 or 16 bytes.
+/// Decodes an address of 4 or 16 bytes.
 pub fn address(octets: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))

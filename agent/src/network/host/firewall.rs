@@ -1,8 +1,9 @@
-//! Packet rules of other programs that stand between the containers and the outside.
+//! Detects other programs' nftables rules that block forwarded container traffic.
 //!
-//! A packet must pass every chain on the forwarding hook: what one of them drops, ours cannot save.
-//! [`judge`] is pure: it finds the chains that drop what nobody allowed. In iptables' own `FORWARD`, which all
-//! programs share, a rule that lets the gateway bridge pass is the custom; every other chain is named, not changed.
+//! A packet must pass every chain on the forward hook, so our rules cannot override a drop in
+//! another chain. [`judge`] is pure and finds the chains that drop by default. By convention,
+//! programs add accept rules to the shared iptables `FORWARD` chain; any other blocking chain is
+//! reported but never modified.
 
 use std::collections::BTreeMap;
 
@@ -16,70 +17,70 @@ const FORWARD: u32 = 2;
 const CT_STATUS: u32 = 2;
 /// `IPS_DST_NAT`
 const IPS_DST_NAT: u32 = 1 << 5;
-/// Chains that call chains: the kernel allows no more.
+/// The kernel's maximum nesting depth of chain jumps.
 const DEPTH: usize = 16;
 
-/// A chain of another program.
+/// An nftables chain, as listed by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
     /// Address family: `libc::NFPROTO_IPV4`, `NFPROTO_IPV6` or `NFPROTO_INET`.
     pub family: u8,
-    /// Its table.
+    /// The table's name.
     pub table: String,
-    /// Its name.
+    /// The chain's name.
     pub name: String,
-    /// Set for those that see packets by themselves.
+    /// The netfilter hook of a base chain; `None` for a regular chain.
     pub hook: Option<u32>,
-    /// What no rule decides is dropped.
+    /// Whether the chain's policy is drop.
     pub drops: bool,
 }
 
-/// Which way packets cross a link of ours.
+/// The direction in which packets cross one of our interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
+pub enum Direction {
     /// From containers.
     Out,
     /// To containers.
     In,
 }
 
-/// What a rule does, as far as it matters here.
+/// The effect of a rule, reduced to the cases that [`judge`] distinguishes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Drops or rejects every packet that comes this far.
-    Refuses,
-    /// Continues with every packet in that chain.
-    Calls(String),
-    /// Lets every packet pass whose destination was translated, as published ports do.
+    /// Drops or rejects every packet that reaches the rule.
+    Drops,
+    /// Jumps unconditionally to the named chain.
+    Jumps(String),
+    /// Accepts all DNATed packets, which include those for published ports.
     AllowsPublished,
     /// Anything else.
     Other,
 }
 
-/// A rule of another program, or of ours in its chain.
+/// An nftables rule, as listed by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Its chain.
+    /// The name of the rule's chain.
     pub chain: String,
-    /// Its number.
+    /// The kernel's handle of the rule.
     pub handle: u64,
-    /// What it does.
+    /// The rule's effect.
     pub effect: Effect,
-    /// The links that it asks for.
-    pub names: Vec<(Way, String)>,
-    /// Lets everything pass that crosses that link, as [`Verdict::Allow`] asks for.
+    /// The interface names that the rule matches on.
+    pub names: Vec<(Direction, String)>,
+    /// Whether the rule accepts all packets of one interface, as [`Verdict::Allow`] requires.
     pub allows: bool,
 }
 
-/// What to do about a chain.
+/// The action that a chain requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It lets our packets pass, or somebody has seen to them.
+    /// None: the chain accepts our packets, or already has a rule for our interface.
     Clear,
-    /// Rules for these ways are missing; they belong before that rule, or (`None`) at the end.
-    Allow(Vec<Way>, Option<u64>),
-    /// Somebody has to change it.
-    InTheWay,
+    /// Add accept rules for these directions, before the rule with this handle (`None` = append).
+    Allow(Vec<Direction>, Option<u64>),
+    /// The chain blocks our packets, and an operator must change it.
+    Blocked,
 }
 
 /// Whether a chain sees forwarded packets of this family.
@@ -88,64 +89,66 @@ pub fn is_forwarding(chain: &Chain, family: Family) -> bool {
         && [family.number(), libc::NFPROTO_INET as u8].contains(&chain.family)
 }
 
-/// The own chain of iptables or ip6tables, where all programs put their rules.
+/// Whether this is the `FORWARD` chain of iptables or ip6tables, which all programs share.
 pub fn is_shared(chain: &Chain) -> bool {
     i32::from(chain.family) != libc::NFPROTO_INET
         && chain.table == "filter"
         && chain.name == "FORWARD"
 }
 
-/// Decides about one chain on the forwarding hook, of whose table these are all rules: do packets pass that cross `link`?
+/// Decides whether a chain on the forward hook lets packets cross the interface `link`.
+/// `rules` are all rules of the chain's table.
 pub fn judge(chain: &Chain, rules: &[Rule], link: &str) -> Verdict {
     let mut by_chain: BTreeMap<&str, Vec<&Rule>> = BTreeMap::new();
     for rule in rules {
         by_chain.entry(&rule.chain).or_default().push(rule);
     }
     let own = by_chain.get(chain.name.as_str()).map_or(&[][..], |r| r);
-    let refusal = own.iter().position(|r| refuses(r, &by_chain, DEPTH));
-    if refusal.is_none() && !chain.drops {
+    let first_drop = own.iter().position(|r| drops_all(r, &by_chain, DEPTH));
+    if first_drop.is_none() && !chain.drops {
         return Verdict::Clear;
     }
-    let named = |rules: &[&Rule], way| {
+    let named = |rules: &[&Rule], direction| {
         let mut names = rules.iter().flat_map(|rule| &rule.names);
-        names.any(|(of, named)| (*of, named.as_str()) == (way, link))
+        names.any(|(of, named)| (*of, named.as_str()) == (direction, link))
     };
     if is_shared(chain) {
-        let before = &own[..refusal.unwrap_or(own.len())];
-        let ways = [Way::Out, Way::In];
-        let missing: Vec<Way> = ways.into_iter().filter(|w| !named(before, *w)).collect();
+        let before = &own[..first_drop.unwrap_or(own.len())];
+        let directions = [Direction::Out, Direction::In];
+        let missing: Vec<Direction> = directions.into_iter().filter(|w| !named(before, *w)).collect();
         return if missing.is_empty() {
             Verdict::Clear
         } else if own.iter().any(|rule| names(rule, link)) && missing.len() == 2 {
-            // Ours are there, and somebody has put a refusal before them: that is meant.
-            Verdict::InTheWay
+            // A drop rule was inserted before our rules; treat that as intentional.
+            Verdict::Blocked
         } else {
-            Verdict::Allow(missing, refusal.map(|at| own[at].handle))
+            Verdict::Allow(missing, first_drop.map(|at| own[at].handle))
         };
     }
-    match sees_to(own, link, &by_chain, DEPTH) {
+    match handles_link(own, link, &by_chain, DEPTH) {
         Some(true) => Verdict::Clear,
-        _ => Verdict::InTheWay,
+        _ => Verdict::Blocked,
     }
 }
 
-fn refuses(rule: &Rule, chains: &BTreeMap<&str, Vec<&Rule>>, depth: usize) -> bool {
+fn drops_all(rule: &Rule, chains: &BTreeMap<&str, Vec<&Rule>>, depth: usize) -> bool {
     match &rule.effect {
-        Effect::Refuses => true,
-        Effect::Calls(chain) if depth > 0 => chains
+        Effect::Drops => true,
+        Effect::Jumps(chain) if depth > 0 => chains
             .get(chain.as_str())
-            .is_some_and(|rules| rules.iter().any(|rule| refuses(rule, chains, depth - 1))),
+            .is_some_and(|rules| rules.iter().any(|rule| drops_all(rule, chains, depth - 1))),
         _ => false,
     }
 }
 
-/// A rule asks for that link.
+/// Whether a rule matches on the interface `link`.
 pub fn names(rule: &Rule, link: &str) -> bool {
     rule.names.iter().any(|(_, named)| named == link)
 }
 
-/// What the rules say of a link before they refuse everything: true if somebody has seen to its packets.
-fn sees_to(
+/// Returns true if a rule handles `link` before any unconditional drop, false if the drop comes
+/// first, and `None` if the chain has neither.
+fn handles_link(
     rules: &[&Rule],
     link: &str,
     chains: &BTreeMap<&str, Vec<&Rule>>,
@@ -153,18 +156,18 @@ fn sees_to(
 ) -> Option<bool> {
     rules.iter().find_map(|rule| match &rule.effect {
         _ if names(rule, link) => Some(true),
-        // Only such packets take that link: who calls, and what tasks answer.
+        // Only DNATed connections (requests and their responses) cross the ingress interface.
         Effect::AllowsPublished if link == INGRESS => Some(true),
-        Effect::Refuses => Some(false),
-        Effect::Calls(chain) if depth > 0 => {
+        Effect::Drops => Some(false),
+        Effect::Jumps(chain) if depth > 0 => {
             let called = chains.get(chain.as_str())?;
-            sees_to(called, link, chains, depth - 1)
+            handles_link(called, link, chains, depth - 1)
         }
         _ => None,
     })
 }
 
-/// What people read on the node, with what to do about it.
+/// Returns the node status message for a blocking chain, including the commands that fix it.
 pub fn explain(chain: &Chain, link: &str) -> String {
     let family = match i32::from(chain.family) {
         libc::NFPROTO_INET => "inet",
@@ -183,7 +186,7 @@ pub fn explain(chain: &Chain, link: &str) -> String {
         )
     };
     format!(
-        "the packet filter of this host drops what containers send and receive \
+        "the firewall of this host drops container traffic \
          (chain {name} of table {family} {table}); to let it pass: {remedy}"
     )
 }
@@ -192,7 +195,7 @@ fn be32(data: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(data.try_into().ok()?))
 }
 
-/// A chain, as the kernel lists it.
+/// Parses a chain from an nftables dump.
 pub(crate) fn parse_chain(payload: &[u8]) -> Option<Chain> {
     let body = payload.get(4..)?;
     let hook = attribute(body, 4).and_then(|hook| attribute(hook, 1).and_then(be32));
@@ -205,7 +208,7 @@ pub(crate) fn parse_chain(payload: &[u8]) -> Option<Chain> {
     })
 }
 
-/// A rule, as the kernel lists it.
+/// Parses a rule from an nftables dump.
 pub(crate) fn parse_rule(payload: &[u8]) -> Option<Rule> {
     let body = payload.get(4..)?;
     let mut rule = Rule {
@@ -215,27 +218,27 @@ pub(crate) fn parse_rule(payload: &[u8]) -> Option<Rule> {
         names: Vec::new(),
         allows: false,
     };
-    let (mut conditions, mut asked) = (0, None);
+    let (mut conditions, mut matched) = (0, None);
     let (mut of_status, mut translated) = (false, false);
     for (_, expression) in attributes(attribute(body, 4).unwrap_or_default()) {
         let kind = as_text(attribute(expression, 1)?);
         let data = attribute(expression, 2).unwrap_or_default();
         match kind.as_str() {
             "counter" | "log" => {}
-            // iptables keeps remarks as a match.
+            // iptables stores comments as a match.
             "match" if attribute(data, 1).map(as_text).as_deref() == Some("comment") => {}
             "meta" => {
                 conditions += 1;
-                asked = match attribute(data, 2).and_then(be32) {
-                    Some(6) => Some(Way::Out),
-                    Some(7) => Some(Way::In),
+                matched = match attribute(data, 2).and_then(be32) {
+                    Some(6) => Some(Direction::Out),
+                    Some(7) => Some(Direction::In),
                     _ => None,
                 };
             }
             "cmp" => {
                 conditions += 1;
                 let value = attribute(data, 3).and_then(|value| attribute(value, 1));
-                rule.names.extend(asked.take().zip(value.map(as_text)));
+                rule.names.extend(matched.take().zip(value.map(as_text)));
             }
             "ct" => {
                 conditions += 1;
@@ -252,20 +255,20 @@ pub(crate) fn parse_rule(payload: &[u8]) -> Option<Rule> {
                 let code = code.map(|code| code as i32);
                 rule.allows = code == Some(libc::NF_ACCEPT);
                 rule.effect = match code {
-                    Some(libc::NF_DROP) => Effect::Refuses,
-                    // Jump, go to.
+                    Some(libc::NF_DROP) => Effect::Drops,
+                    // `NFT_JUMP`, `NFT_GOTO`
                     Some(-3 | -4) => {
                         let chain = verdict.and_then(|verdict| attribute(verdict, 2));
-                        Effect::Calls(as_text(chain.unwrap_or_default()))
+                        Effect::Jumps(as_text(chain.unwrap_or_default()))
                     }
                     _ => Effect::Other,
                 };
             }
-            "reject" => rule.effect = Effect::Refuses,
+            "reject" => rule.effect = Effect::Drops,
             "target" => {
                 let name = attribute(data, 1).map(as_text);
                 if matches!(name.as_deref(), Some("REJECT" | "DROP")) {
-                    rule.effect = Effect::Refuses;
+                    rule.effect = Effect::Drops;
                 }
             }
             _ => conditions += 1,
@@ -296,18 +299,18 @@ mod tests {
         }
     }
 
-    fn rule(chain: &str, handle: u64, effect: Effect, names: Option<Way>) -> Rule {
+    fn rule(chain: &str, handle: u64, effect: Effect, names: Option<Direction>) -> Rule {
         Rule {
             chain: chain.into(),
             handle,
             effect,
-            names: Vec::from_iter(names.map(|way| (way, BRIDGE.to_owned()))),
+            names: Vec::from_iter(names.map(|direction| (direction, BRIDGE.to_owned()))),
             allows: false,
         }
     }
 
-    fn calls(chain: &str) -> Effect {
-        Effect::Calls(chain.into())
+    fn jumps(chain: &str) -> Effect {
+        Effect::Jumps(chain.into())
     }
 
     #[test]
@@ -319,82 +322,82 @@ mod tests {
     }
 
     #[test]
-    fn iptables_chain_gets_what_is_missing_before_its_refusal() {
+    fn missing_iptables_rules_are_inserted_before_the_first_drop() {
         let shared = chain("filter", "FORWARD", true);
-        let both = vec![Way::Out, Way::In];
+        let both = vec![Direction::Out, Direction::In];
         assert_eq!(
             judge(&shared, &[], BRIDGE),
             Verdict::Allow(both.clone(), None)
         );
-        // ufw with "reject": the refusal is in a chain that the last rule calls.
+        // ufw with policy "reject": the last rule jumps to a chain that rejects.
         let rules = [
-            rule("FORWARD", 1, calls("before"), None),
-            rule("FORWARD", 2, calls("reject"), None),
+            rule("FORWARD", 1, jumps("before"), None),
+            rule("FORWARD", 2, jumps("reject"), None),
             rule("before", 3, Effect::Other, None),
-            rule("reject", 4, Effect::Refuses, None),
+            rule("reject", 4, Effect::Drops, None),
         ];
         assert_eq!(
             judge(&shared, &rules, BRIDGE),
             Verdict::Allow(both, Some(2))
         );
-        let half = [rule("FORWARD", 1, Effect::Other, Some(Way::Out))];
+        let half = [rule("FORWARD", 1, Effect::Other, Some(Direction::Out))];
         assert_eq!(
             judge(&shared, &half, BRIDGE),
-            Verdict::Allow(vec![Way::In], None)
+            Verdict::Allow(vec![Direction::In], None)
         );
         let full = [
-            rule("FORWARD", 1, Effect::Other, Some(Way::Out)),
-            rule("FORWARD", 2, Effect::Other, Some(Way::In)),
+            rule("FORWARD", 1, Effect::Other, Some(Direction::Out)),
+            rule("FORWARD", 2, Effect::Other, Some(Direction::In)),
         ];
         assert_eq!(judge(&shared, &full, BRIDGE), Verdict::Clear);
     }
 
     #[test]
-    fn a_refusal_that_was_put_before_our_rules_is_respected_and_named() {
+    fn a_drop_inserted_before_our_rules_is_kept_and_reported() {
         let shared = chain("filter", "FORWARD", true);
         let rules = [
-            rule("FORWARD", 9, Effect::Refuses, None),
-            rule("FORWARD", 1, Effect::Other, Some(Way::Out)),
-            rule("FORWARD", 2, Effect::Other, Some(Way::In)),
+            rule("FORWARD", 9, Effect::Drops, None),
+            rule("FORWARD", 1, Effect::Other, Some(Direction::Out)),
+            rule("FORWARD", 2, Effect::Other, Some(Direction::In)),
         ];
-        assert_eq!(judge(&shared, &rules, BRIDGE), Verdict::InTheWay);
+        assert_eq!(judge(&shared, &rules, BRIDGE), Verdict::Blocked);
     }
 
     #[test]
-    fn a_private_chain_is_named_until_somebody_lets_the_bridge_pass() {
+    fn a_private_chain_is_reported_until_it_accepts_the_bridge() {
         let own = chain("fw", "forward", true);
-        assert_eq!(judge(&own, &[], BRIDGE), Verdict::InTheWay);
-        let seen_to = [
-            rule("forward", 1, calls("zones"), None),
-            rule("zones", 2, Effect::Other, Some(Way::Out)),
+        assert_eq!(judge(&own, &[], BRIDGE), Verdict::Blocked);
+        let handled = [
+            rule("forward", 1, jumps("zones"), None),
+            rule("zones", 2, Effect::Other, Some(Direction::Out)),
         ];
-        assert_eq!(judge(&own, &seen_to, BRIDGE), Verdict::Clear);
+        assert_eq!(judge(&own, &handled, BRIDGE), Verdict::Clear);
         assert!(explain(&own, BRIDGE).contains("chain forward of table ip fw"));
     }
 
     #[test]
-    fn firewalld_is_in_the_way_until_the_bridge_is_in_a_zone() {
+    fn firewalld_blocks_until_the_bridge_is_in_a_zone() {
         let own = chain("firewalld", "filter_FORWARD", false);
         let mut rules = vec![
             rule("filter_FORWARD", 1, Effect::AllowsPublished, None),
-            rule("filter_FORWARD", 2, calls("ZONES"), None),
-            rule("filter_FORWARD", 3, Effect::Refuses, None),
-            rule("ZONES", 4, calls("public"), None),
-            rule("public", 5, Effect::Refuses, None),
+            rule("filter_FORWARD", 2, jumps("ZONES"), None),
+            rule("filter_FORWARD", 3, Effect::Drops, None),
+            rule("ZONES", 4, jumps("public"), None),
+            rule("public", 5, Effect::Drops, None),
         ];
-        assert_eq!(judge(&own, &rules, BRIDGE), Verdict::InTheWay);
+        assert_eq!(judge(&own, &rules, BRIDGE), Verdict::Blocked);
         assert_eq!(judge(&own, &rules, INGRESS), Verdict::Clear);
         // As after `firewall-cmd --zone=trusted --add-interface=swarm_gwbridge`.
-        rules.insert(3, rule("ZONES", 6, Effect::Other, Some(Way::Out)));
+        rules.insert(3, rule("ZONES", 6, Effect::Other, Some(Direction::Out)));
         assert_eq!(judge(&own, &rules, BRIDGE), Verdict::Clear);
     }
 
     #[test]
-    fn chains_that_call_each_other_end() {
+    fn cyclic_chain_jumps_terminate() {
         let shared = chain("filter", "FORWARD", false);
         let rules = [
-            rule("FORWARD", 1, calls("a"), None),
-            rule("a", 2, calls("a"), None),
+            rule("FORWARD", 1, jumps("a"), None),
+            rule("a", 2, jumps("a"), None),
         ];
         assert_eq!(judge(&shared, &rules, BRIDGE), Verdict::Clear);
     }

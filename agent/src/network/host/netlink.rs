@@ -1,9 +1,8 @@
-//! Netlink: messages written into and read from plain bytes, and a blocking socket.
+//! Netlink message encoding and decoding, and a blocking netlink socket.
 //!
-//! The kernel answers a request while it is sent, so nothing here waits for
-//! anyone else; callers still run on threads that may block, since a commit
-//! can take some ten milliseconds. A socket belongs to the network namespace of the
-//! thread that opened it, for good. Never trusts a length that it reads.
+//! The kernel handles a request during `send`, so no call waits for another process. Callers still
+//! run on blocking threads, because a commit can take tens of milliseconds. A socket stays in the
+//! network namespace of the thread that opened it. Every length that is read is bounds-checked.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -33,7 +32,7 @@ const fn align(length: usize) -> usize {
     (length + 3) & !3
 }
 
-/// One or several requests being written.
+/// A buffer that encodes one or more netlink messages.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     bytes: Vec<u8>,
@@ -42,7 +41,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Begins the next message: the header, then the family's fixed part.
+    /// Starts a new message with the netlink header and the family's fixed header.
     pub fn message(&mut self, kind: u16, flags: u16, fixed: &[u8]) -> &mut Self {
         self.start = self.bytes.len();
         self.count += 1;
@@ -63,7 +62,7 @@ impl Request {
         self
     }
 
-    /// An attribute.
+    /// Appends an attribute.
     pub fn attr(&mut self, kind: u16, data: &[u8]) -> &mut Self {
         let length = (data.len() + 4) as u16;
         self.bytes.extend_from_slice(&length.to_ne_bytes());
@@ -71,34 +70,34 @@ impl Request {
         self.raw(data)
     }
 
-    /// An attribute holding a text, ended by a zero byte.
+    /// Appends a NUL-terminated string attribute.
     pub fn text(&mut self, kind: u16, text: &str) -> &mut Self {
         let mut data = text.as_bytes().to_vec();
         data.push(0);
         self.attr(kind, &data)
     }
 
-    /// A number in the machine's byte order (routing).
+    /// Appends a `u32` attribute in native byte order, as rtnetlink uses.
     pub fn u32(&mut self, kind: u16, value: u32) -> &mut Self {
         self.attr(kind, &value.to_ne_bytes())
     }
 
-    /// A number in network byte order (nftables).
+    /// Appends a `u32` attribute in network byte order, as nftables uses.
     pub fn be32(&mut self, kind: u16, value: u32) -> &mut Self {
         self.attr(kind, &value.to_be_bytes())
     }
 
-    /// One byte.
+    /// Appends a one-byte attribute.
     pub fn u8(&mut self, kind: u16, value: u8) -> &mut Self {
         self.attr(kind, &[value])
     }
 
-    /// Attributes inside an attribute.
+    /// Appends a nested attribute.
     pub fn nest(&mut self, kind: u16, inside: impl FnOnce(&mut Self)) -> &mut Self {
         self.nest_after(kind, &[], inside)
     }
 
-    /// Attributes inside an attribute, after a fixed part.
+    /// Appends a nested attribute that starts with a fixed header.
     pub fn nest_after(
         &mut self,
         kind: u16,
@@ -113,32 +112,32 @@ impl Request {
         self
     }
 
-    /// What has been written.
+    /// Returns the encoded messages.
     #[cfg(feature = "fuzzing")]
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// How many messages have been begun.
+    /// Returns the number of messages in the buffer.
     #[must_use]
     pub fn messages(&self) -> u32 {
         self.count
     }
 }
 
-/// A message as received.
+/// A received netlink message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reply<'a> {
     /// `nlmsg_type`
     pub kind: u16,
     /// `nlmsg_seq`
     pub sequence: u32,
-    /// After the header.
+    /// The bytes after the netlink header.
     pub payload: &'a [u8],
 }
 
-/// Cuts a datagram into messages; stops at the first that makes no sense.
+/// Splits a datagram into messages, stopping at the first malformed one.
 pub fn replies(mut bytes: &[u8]) -> impl Iterator<Item = Reply<'_>> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
@@ -155,7 +154,8 @@ pub fn replies(mut bytes: &[u8]) -> impl Iterator<Item = Reply<'_>> {
     })
 }
 
-/// Cuts a payload into attributes (kind without flag bits, data); stops at the first that makes no sense.
+/// Splits a payload into attributes (type without flag bits, data), stopping at the first
+/// malformed one.
 pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?) as usize;
@@ -169,7 +169,7 @@ pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// The first attribute of a kind.
+/// Returns the data of the first attribute of type `wanted`.
 #[must_use]
 pub fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes(bytes)
@@ -177,14 +177,14 @@ pub fn attribute(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
         .map(|(_, data)| data)
 }
 
-/// A text attribute without its closing zero.
+/// Decodes a string attribute, without its terminating NUL.
 #[must_use]
 pub fn as_text(data: &[u8]) -> String {
     let end = data.iter().position(|&b| b == 0).unwrap_or(data.len());
     String::from_utf8_lossy(&data[..end]).into_owned()
 }
 
-/// A number in the machine's byte order.
+/// Decodes a `u32` in native byte order.
 #[must_use]
 pub fn as_u32(data: &[u8]) -> Option<u32> {
     Some(u32::from_ne_bytes(data.get(..4)?.try_into().ok()?))
@@ -203,9 +203,9 @@ impl AsRawFd for Socket {
 }
 
 impl Socket {
-    /// Opens one in the calling thread's network namespace. `protocol` is `libc::NETLINK_ROUTE` or `NETLINK_NETFILTER`.
+    /// Opens a socket for a `libc::NETLINK_*` protocol in the calling thread's network namespace.
     pub fn open(protocol: i32) -> io::Result<Self> {
-        // SAFETY: plain system call; the descriptor it returns is owned by nobody else.
+        // SAFETY: plain system call; the returned descriptor has no other owner.
         let fd = unsafe {
             let raw = libc::socket(
                 libc::AF_NETLINK,
@@ -218,14 +218,14 @@ impl Socket {
             OwnedFd::from_raw_fd(raw)
         };
         let socket = Self { fd };
-        // Big batches need room; without the privilege the default has to do.
+        // Large batches need large buffers. Without CAP_NET_ADMIN the default size stays.
         for option in [libc::SO_SNDBUFFORCE, libc::SO_RCVBUFFORCE] {
             socket.option(libc::SOL_SOCKET, option, 8 << 20);
         }
         // The kernel must not copy our request into its error messages.
         socket.option(libc::SOL_NETLINK, libc::NETLINK_CAP_ACK, 1);
         socket.option(libc::SOL_NETLINK, libc::NETLINK_EXT_ACK, 1);
-        // A lost answer must end in an error, not in a thread that hangs.
+        // Time out, so that a lost reply causes an error instead of a hung thread.
         let limit = libc::timeval {
             tv_sec: 10,
             tv_usec: 0,
@@ -243,10 +243,10 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Opens one that is told of changes of these groups, and does not block.
+    /// Opens a non-blocking socket that is subscribed to these multicast groups.
     pub fn listen(protocol: i32, groups: &[u32]) -> io::Result<Self> {
         let socket = Self::open(protocol)?;
-        // A socket without a number is left out when the kernel tells of its own changes.
+        // An unbound socket has port ID 0 and misses notifications that the kernel originates.
         let any = nix::sys::socket::NetlinkAddr::new(0, 0);
         nix::sys::socket::bind(socket.fd.as_raw_fd(), &any)?;
         for group in groups {
@@ -263,7 +263,7 @@ impl Socket {
         Ok(socket)
     }
 
-    /// Throws one datagram away. Some were lost: `ENOBUFS`.
+    /// Discards one datagram. Fails with `ENOBUFS` if the receive queue overflowed.
     pub fn discard(&self, buffer: &mut [u8]) -> io::Result<()> {
         let flags = nix::sys::socket::MsgFlags::empty();
         nix::sys::socket::recv(self.fd.as_raw_fd(), buffer, flags)?;
@@ -283,8 +283,8 @@ impl Socket {
         }
     }
 
-    /// Sends; hands every answer that is not an acknowledgement to `take`; returns once `acks`
-    /// acknowledgements or the end of a dump have come. The first error of the kernel is the result.
+    /// Sends a request and passes each data reply to `take`. Returns after `acks` acknowledgements,
+    /// at the end of a dump, or with the kernel's first error.
     fn exchange(
         &self,
         request: &Request,
@@ -346,7 +346,7 @@ impl Socket {
         }
     }
 
-    /// Throws away what is still queued after an error, so that the next request finds an empty queue.
+    /// Discards queued replies after an error, so that the next request starts with an empty queue.
     fn drain(&self) {
         let mut buffer = [0u8; 4096];
         loop {
@@ -365,17 +365,17 @@ impl Socket {
         }
     }
 
-    /// Sends one request that ends in an acknowledgement.
+    /// Sends one request and waits for its acknowledgement.
     pub fn call(&self, request: &Request) -> io::Result<()> {
         self.exchange(request, 1, |_| {})
     }
 
-    /// Sends a batch of which `acks` messages ask for an acknowledgement.
+    /// Sends a batch and waits for `acks` acknowledgements.
     pub fn batch(&self, request: &Request, acks: u32) -> io::Result<()> {
         self.exchange(request, acks, |_| {})
     }
 
-    /// Sends one request and collects what `parse` makes of the answers.
+    /// Sends one request and collects the replies that `parse` accepts.
     pub fn dump<T>(
         &self,
         request: &Request,
@@ -387,7 +387,7 @@ impl Socket {
     }
 }
 
-/// The kernel's own sentence when it gives one, else the error's.
+/// Converts an `NLMSG_ERROR` into an error, including the extended ACK message if there is one.
 pub(crate) fn kernel_error(code: i32, payload: &[u8]) -> io::Error {
     const ERRMSG_TEXT: u16 = 1;
     let error = io::Error::from_raw_os_error(-code);
@@ -395,7 +395,7 @@ pub(crate) fn kernel_error(code: i32, payload: &[u8]) -> io::Error {
     match attribute(extended, ERRMSG_TEXT) {
         Some(text) => io::Error::new(
             error.kind(),
-            Refusal {
+            ExtAckError {
                 code: -code,
                 text: as_text(text),
             },
@@ -404,14 +404,14 @@ pub(crate) fn kernel_error(code: i32, payload: &[u8]) -> io::Error {
     }
 }
 
-/// An error code with the kernel's explanation.
+/// An errno with the kernel's extended ACK message.
 #[derive(Debug)]
-struct Refusal {
+struct ExtAckError {
     code: i32,
     text: String,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ExtAckError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
@@ -422,20 +422,20 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ExtAckError {}
 
-/// The kernel's error code, also inside an error with its explanation.
+/// Returns the errno of an error, including one that carries an extended ACK message.
 #[must_use]
 pub fn code(error: &io::Error) -> Option<i32> {
     error.raw_os_error().or_else(|| {
         error
             .get_ref()
-            .and_then(|inner| inner.downcast_ref::<Refusal>())
-            .map(|refusal| refusal.code)
+            .and_then(|inner| inner.downcast_ref::<ExtAckError>())
+            .map(|ext_ack| ext_ack.code)
     })
 }
 
-/// Removing what is already gone is success.
+/// Treats "not found" errors as success, which makes a removal idempotent.
 pub fn ignore_gone(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error)
@@ -450,7 +450,7 @@ pub fn ignore_gone(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Making what is already there is success.
+/// Treats `EEXIST` as success, which makes a creation idempotent.
 pub fn ignore_exists(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if code(&error) == Some(libc::EEXIST) => Ok(()),

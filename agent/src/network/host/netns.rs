@@ -1,8 +1,8 @@
-//! Network namespaces kept alive by a file, and what is done inside them.
+//! Network namespaces that are kept alive by a bind mount, and running code inside them.
 //!
-//! A namespace is entered only by a thread of its own, which runs one synchronous
-//! closure and ends: nothing awaits in a foreign namespace, and no worker of the async
-//! runtime ever changes its own. Starts no process.
+//! A namespace is entered only by a dedicated thread, which runs one synchronous closure and exits.
+//! So no future is polled in another namespace, and async worker threads never change theirs.
+//! Starts no process.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,7 +16,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use super::nft::Nft;
 use super::route::Route;
 
-/// Runs `inside` on a thread of its own in that namespace (`None` = where this process is).
+/// Runs `inside` on a new thread in `netns` (`None` = the namespace of this process).
 pub fn run_in<T: Send>(
     netns: Option<BorrowedFd<'_>>,
     inside: impl FnOnce() -> io::Result<T> + Send,
@@ -34,19 +34,20 @@ pub fn run_in<T: Send>(
     })
 }
 
-/// Writes a kernel setting of the calling thread's network namespace.
+/// Writes a sysctl below `/proc/sys/net` in the calling thread's network namespace.
 pub fn sysctl(path: &str, value: &str) -> io::Result<()> {
     fs::write(Path::new("/proc/sys/net").join(path), value)
 }
 
-/// A kernel setting of the calling thread's network namespace.
+/// Reads a sysctl below `/proc/sys/net` in the calling thread's network namespace.
 pub fn read_sysctl(path: &str) -> io::Result<String> {
     let text = fs::read_to_string(Path::new("/proc/sys/net").join(path))?;
     Ok(text.trim().to_owned())
 }
 
-/// Turns IPv6 on for a link of ours in the calling thread's namespace. Its addresses can be used at once, and no container
-/// can make itself its router.
+/// Enables IPv6 on an interface in the calling thread's namespace. Disables duplicate address
+/// detection, so that addresses work at once, and router advertisements and redirects, so that no
+/// container can become the interface's router.
 pub fn allow_ipv6(link: &str) -> io::Result<()> {
     for setting in [
         "accept_dad",
@@ -62,26 +63,26 @@ pub fn allow_ipv6(link: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// For a new namespace: its links have no IPv6 unless it is allowed. Fails only where the kernel has none anyway.
+/// Disables IPv6 by default in a new namespace. Ignores errors, which mean the kernel has no IPv6.
 pub fn forbid_ipv6() {
     for links in ["all", "default"] {
         let _ = sysctl(&format!("ipv6/conf/{links}/disable_ipv6"), "1");
     }
 }
 
-/// A namespace with its file and sockets.
+/// An open network namespace with its netlink sockets.
 #[derive(Debug)]
 pub struct Netns {
     path: PathBuf,
     file: File,
-    /// Links and routes inside.
+    /// The rtnetlink socket in the namespace.
     pub route: Route,
-    /// Packet rules inside.
+    /// The nftables socket in the namespace.
     pub nft: Nft,
 }
 
 impl Netns {
-    /// Makes a namespace, runs `prepare` in it, and keeps it by binding it to `path`.
+    /// Creates a namespace, runs `prepare` in it, and bind-mounts it to `path`.
     pub fn create(
         path: &Path,
         prepare: impl FnOnce(&Route) -> io::Result<()> + Send,
@@ -89,7 +90,7 @@ impl Netns {
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)?;
         }
-        // A file without a namespace behind it is what a crash leaves.
+        // A crash can leave a file with no namespace mounted on it.
         remove(path)?;
         File::create_new(path)?;
         let made = run_in(None, || {
@@ -123,7 +124,7 @@ impl Netns {
         opened
     }
 
-    /// Opens one that is there; `None` if the file is missing or no namespace.
+    /// Opens an existing namespace; `None` if the file is missing or is not a namespace.
     pub fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = match File::open(path) {
             Ok(file) => file,
@@ -142,20 +143,20 @@ impl Netns {
         }
     }
 
-    /// Turns IPv6 on for links: all of ours have it off by themselves.
+    /// Enables IPv6 on these interfaces; it is disabled by default in our namespaces.
     pub fn allow_ipv6(&self, links: &[&str]) -> io::Result<()> {
         run_in(Some(self.fd()), || {
             links.iter().try_for_each(|link| allow_ipv6(link))
         })
     }
 
-    /// For placing links in it.
+    /// Returns the namespace's descriptor.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
 
-    /// Binds it to its file again if somebody has unmounted or removed that. True if that was needed.
-    pub fn keep(&self) -> io::Result<bool> {
+    /// Restores the bind mount if it was unmounted or removed. Returns true if it was missing.
+    pub fn restore_mount(&self) -> io::Result<bool> {
         let own = self.file.metadata()?;
         if let Ok(there) = fs::metadata(&self.path)
             && (there.dev(), there.ino()) == (own.dev(), own.ino())
@@ -178,7 +179,7 @@ impl Netns {
         Ok(true)
     }
 
-    /// Removes it. The links go first: someone may hold the namespace open.
+    /// Removes the namespace. Deletes its interfaces first, because a process may keep it open.
     pub fn destroy(self) -> io::Result<()> {
         for link in self.route.links()? {
             if link.name != "lo" {
@@ -188,13 +189,13 @@ impl Netns {
         remove(&self.path)
     }
 
-    /// Its file.
+    /// Returns the path of the bind mount.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// Lets a namespace go. Already gone is success.
+/// Unmounts and deletes a namespace file. Succeeds if it is already gone.
 pub fn remove(path: &Path) -> io::Result<()> {
     match umount2(path, MntFlags::MNT_DETACH) {
         Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}

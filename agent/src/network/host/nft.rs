@@ -1,6 +1,6 @@
-//! nftables in one namespace: batches that the kernel takes whole or not at all.
+//! A minimal nftables and conntrack client over netlink, with atomic batches.
 //!
-//! Writes only what this project needs, into a table of each family that belongs to it. Starts no process.
+//! Supports only the features that this project uses. Does not run the `nft` program.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,11 +15,11 @@ mod rule;
 
 pub use rule::Rule;
 
-/// Our tables, in every namespace.
+/// The name of our main table, in every namespace and address family.
 pub const TABLE: &str = "swarm";
-/// The one for published ports that lead over the ingress network.
+/// The table for ports that are published through the ingress network.
 pub const INGRESS_TABLE: &str = "swarm-ingress";
-/// The one in a sandbox that says who may call it.
+/// The table that enforces network policies inside a sandbox.
 pub const POLICY_TABLE: &str = "swarm-policy";
 
 const SUBSYSTEM: u16 = 10 << 8;
@@ -50,20 +50,20 @@ const SET_DYNAMIC: u32 = 32;
 const VERDICT: u32 = 0xffff_ff00;
 const JUMP: i32 = -3;
 
-// Types, as the `nft` program numbers them.
+// Data type numbers of the `nft` program.
 const TYPE_INTEGER: u32 = 4;
 const TYPE_PROTO: u32 = 12;
 /// `inet_service`
 pub const TYPE_PORT: u32 = 13;
-/// Name of a link.
+/// `ifname`
 pub const TYPE_LINK: u32 = 41;
 /// `inet_proto . inet_service`
 pub const TYPE_PROTO_PORT: u32 = (TYPE_PROTO << 6) | TYPE_PORT;
 
-/// Where a chain of the kernel's hooks is attached.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug)]
 pub struct Hook {
-    /// "nat" or "filter".
+    /// The chain type: "filter", "nat" or "route".
     pub kind: &'static str,
     /// `NF_INET_*`.
     pub hook: u32,
@@ -71,24 +71,24 @@ pub struct Hook {
     pub priority: i32,
 }
 
-/// What an element of a map leads to.
+/// The value of a set or map element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// No map: a set.
+    /// No value: an element of a plain set.
     None,
-    /// Bytes.
+    /// The data of a map element.
     Data(Vec<u8>),
-    /// The chain to continue in.
+    /// A verdict that jumps to the named chain.
     Jump(String),
 }
 
-/// Type and length of an address with a port.
+/// Returns the data type and length of the concatenation `address . port`.
 pub fn address_and_port(family: Family) -> (u32, u32) {
     let (kind, length) = family.address();
     ((kind << 6) | TYPE_PORT, length + 4)
 }
 
-/// Type and length of an address with a protocol and a port.
+/// Returns the data type and length of the concatenation `address . protocol . port`.
 pub fn address_protocol_and_port(family: Family) -> (u32, u32) {
     let (kind, length) = family.address();
     ((kind << 12) | TYPE_PROTO_PORT, length + 8)
@@ -99,10 +99,10 @@ fn header(family: u8, subsystem: u16) -> [u8; 4] {
     [family, 0, id[0], id[1]]
 }
 
-/// Changes for packets of one family, which take effect together.
+/// An atomic batch of changes to one table of one address family.
 #[derive(Debug)]
 pub struct Batch {
-    /// Of the packets.
+    /// The table's address family.
     pub family: Family,
     table: &'static str,
     request: Request,
@@ -110,12 +110,12 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// An empty one.
+    /// Creates an empty batch for [`TABLE`].
     pub fn new(family: Family) -> Self {
         Self::of(family, TABLE)
     }
 
-    /// An empty one for another table than [`TABLE`].
+    /// Creates an empty batch for the given table.
     pub fn of(family: Family, table: &'static str) -> Self {
         let mut request = Request::default();
         request.message(BATCH_BEGIN, 0, &header(0, 10));
@@ -132,19 +132,19 @@ impl Batch {
         self.request.message(kind, flags | ACK, &header)
     }
 
-    /// Nothing to send.
+    /// Whether the batch contains no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.request.messages() == 1
     }
 
-    /// Makes the table, if it is not there.
+    /// Creates the table if it does not exist.
     pub fn add_table(&mut self) {
         let table = self.table;
         self.message(NEW_TABLE, CREATE).text(1, table).be32(2, 0);
     }
 
-    /// Removes the table with everything in it, whether it is there or not.
+    /// Replaces the table with an empty one, whether or not it exists.
     pub fn replace_table(&mut self) {
         self.add_table();
         self.remove_table();
@@ -157,7 +157,7 @@ impl Batch {
         self.message(DEL_TABLE, 0).text(1, table);
     }
 
-    /// Makes a chain; one with a hook sees packets by itself.
+    /// Creates a chain, which is a base chain if `hook` is set.
     pub fn add_chain(&mut self, name: &str, hook: Option<Hook>) {
         let table = self.table;
         let message = self.message(NEW_CHAIN, CREATE);
@@ -194,8 +194,9 @@ impl Batch {
             .nest(4, |list| expressions(&mut Rule(list, family)));
     }
 
-    /// Linux routes nothing from ::1. A caller there is refused at once if nothing is translated, and tries 127.0.0.1.
-    pub fn spare_ipv6_loopback(&mut self, chain: &str) {
+    /// Exempts ::1 from DNAT, because Linux does not route packets from ::1. The client is then
+    /// refused at once and falls back to 127.0.0.1.
+    pub fn exempt_ipv6_loopback(&mut self, chain: &str) {
         if self.family == Family::V6 {
             self.add_rule(chain, |rule| {
                 rule.destination_in(Family::V6.loopback()).accept();
@@ -203,15 +204,15 @@ impl Batch {
         }
     }
 
-    /// Adds a rule to iptables' chain for forwarded packets, as iptables itself would write it: what arrives by
-    /// (or leaves by) this link is accepted. `before`: number of the rule that it goes before; `None` = the last.
+    /// Adds a rule to the iptables `FORWARD` chain, in iptables' own encoding, that accepts packets
+    /// arriving on (or leaving by) `link`. Inserts it before the handle `before`; `None` appends.
     pub fn allow_in_iptables(&mut self, link: &str, arrives: bool, before: Option<u64>) {
-        let place = match before {
+        let flags = match before {
             Some(_) => CREATE,
             None => CREATE | super::netlink::APPEND,
         };
         let family = self.family;
-        let message = self.message(NEW_RULE, place);
+        let message = self.message(NEW_RULE, flags);
         message.text(1, "filter").text(2, "FORWARD");
         if let Some(handle) = before {
             message.attr(6, &handle.to_be_bytes());
@@ -226,7 +227,7 @@ impl Batch {
         });
     }
 
-    /// Takes such a rule away.
+    /// Removes a rule from the iptables `FORWARD` chain.
     pub fn remove_from_iptables(&mut self, handle: u64) {
         self.message(DEL_RULE, 0)
             .text(1, "filter")
@@ -234,20 +235,20 @@ impl Batch {
             .attr(3, &handle.to_be_bytes());
     }
 
-    /// A named set (or map, with the type and length of its values).
+    /// Creates a named set, or a map if `value` is set. `key` and `value` are (type, length).
     pub fn add_set(&mut self, name: &str, key: (u32, u32), value: Option<(u32, u32)>) {
         let id = self.next_set;
         self.next_set += 1;
         self.set(name, id, 0, key, value);
     }
 
-    /// A named map that leads to chains.
+    /// Creates a named verdict map.
     pub fn add_verdict_map(&mut self, name: &str, key: (u32, u32)) {
         self.add_set(name, key, Some((VERDICT, 0)));
     }
 
-    /// A named set that [`Rule::count_in`] fills: at most `most` elements, each until it was not seen for `life`.
-    /// One that is there keeps its counts.
+    /// Creates a dynamic set of at most `most` counters for [`Rule::count_in`]. An element expires
+    /// `life` after its last update. An existing set keeps its counts.
     pub fn add_counters(&mut self, name: &str, key: (u32, u32), most: u32, life: Duration) {
         let id = self.next_set;
         self.next_set += 1;
@@ -268,7 +269,7 @@ impl Batch {
             .attr(11, &(life.as_millis() as u64).to_be_bytes());
     }
 
-    /// A set of addresses without a name, for the next rule. Returns its number in this batch.
+    /// Creates an anonymous address set for the next rule. Returns its ID in this batch.
     pub fn add_addresses(&mut self, addrs: &BTreeSet<IpAddr>) -> u32 {
         let id = self.next_set;
         self.next_set += 1;
@@ -287,7 +288,8 @@ impl Batch {
         id
     }
 
-    /// A map without a name, for the next rule: number → value. Returns its name and number in this batch.
+    /// Creates an anonymous map from index to value for the next rule. Returns its name and its ID
+    /// in this batch.
     pub fn add_numbered_map(&mut self, value: (u32, u32), values: &[Vec<u8>]) -> (String, u32) {
         let id = self.next_set;
         self.next_set += 1;
@@ -329,7 +331,7 @@ impl Batch {
         }
         message.be32(10, id);
         if key.0 == TYPE_LINK {
-            // For who lists it: names are in the order of the machine's bytes.
+            // Set user data that makes `nft list` print the keys in host byte order.
             message.attr(13, &[0, 4, 1, 0, 0, 0]);
         }
     }
@@ -339,7 +341,7 @@ impl Batch {
         self.elements(NEW_ELEMENT, CREATE, set, None, elements);
     }
 
-    /// Removes elements, which must be there.
+    /// Removes elements from a named set. The batch fails if one is missing.
     pub fn remove_elements(&mut self, set: &str, elements: &[(Vec<u8>, Value)]) {
         self.elements(DEL_ELEMENT, 0, set, None, elements);
     }
@@ -387,7 +389,7 @@ impl Batch {
     }
 }
 
-/// A link's name, as sets and comparisons hold it.
+/// Pads an interface name to 16 bytes, as nftables sets and comparisons expect.
 pub fn link_name(name: &str) -> [u8; 16] {
     let mut padded = [0; 16];
     for (to, from) in padded[..15].iter_mut().zip(name.bytes()) {
@@ -396,12 +398,12 @@ pub fn link_name(name: &str) -> [u8; 16] {
     padded
 }
 
-/// The tuple of a tracked connection as it was opened.
+/// `CTA_TUPLE_ORIG`: the conntrack tuple of the original direction.
 const ORIGINAL: u16 = 1;
-/// The tuple of its answers.
-const ANSWER: u16 = 2;
+/// `CTA_TUPLE_REPLY`: the conntrack tuple of the reply direction.
+const REPLY: u16 = 2;
 
-/// Keys and values of the elements in one message.
+/// Parses the keys and values of the set elements in one message.
 pub(crate) fn parse_elements(payload: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let list = attribute(payload.get(4..)?, 3)?;
     let elements = attributes(list).filter_map(|(_, element)| {
@@ -415,27 +417,28 @@ pub(crate) fn parse_elements(payload: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> 
     Some(elements.collect())
 }
 
-/// A connection that is tracked, or what the kernel takes for one.
+/// A conntrack entry.
 #[derive(Debug)]
 pub(crate) struct Flow<'a> {
     /// `IPPROTO_…`
     pub protocol: u8,
-    /// Whom it was opened to,
+    /// The original destination address, before DNAT.
     pub destination: IpAddr,
-    /// at which port (0 if it has none),
+    /// The original destination port; 0 if the protocol has none.
     pub port: u16,
-    /// and who answers.
-    pub answers: IpAddr,
-    /// The tuple of its answers. The one that it was opened with may be that of a new connection to somebody else a moment later.
+    /// The source address of replies: the destination after DNAT.
+    pub reply_source: IpAddr,
+    /// The reply tuple, used for deletion. The original tuple is unsafe for that, because a new
+    /// connection to another backend may already have reused it.
     tuple: &'a [u8],
 }
 
-/// A tracked connection, as the kernel lists it.
+/// Parses a conntrack entry from a dump.
 pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
     let body = payload.get(4..)?;
     let original = attribute(body, ORIGINAL)?;
-    let answer = attribute(body, ANSWER)?;
-    // Those of IPv6 have numbers of their own.
+    let answer = attribute(body, REPLY)?;
+    // The IPv6 attribute types are the IPv4 ones plus 2.
     let addr = |tuple: &[u8], which: u16| {
         let both = attribute(tuple, 1)?;
         address(attribute(both, which).or_else(|| attribute(both, which + 2))?)
@@ -446,12 +449,12 @@ pub(crate) fn parse_connection(payload: &[u8]) -> Option<Flow<'_>> {
         protocol: *attribute(above, 1)?.first()?,
         destination: addr(original, 2)?,
         port: port.map_or(0, u16::from_be_bytes),
-        answers: addr(answer, 1)?,
+        reply_source: addr(answer, 1)?,
         tuple: answer,
     })
 }
 
-/// The rules of the namespace that it was opened in.
+/// An nftables and conntrack socket, bound to the namespace where it was opened.
 #[derive(Debug)]
 pub struct Nft {
     socket: Socket,
@@ -465,7 +468,7 @@ impl Nft {
         })
     }
 
-    /// Sends a batch: all of it takes effect, or none.
+    /// Commits a batch atomically.
     pub fn commit(&self, mut batch: Batch) -> io::Result<()> {
         if batch.is_empty() {
             return Ok(());
@@ -475,7 +478,7 @@ impl Nft {
         self.socket.batch(&batch.request, acks)
     }
 
-    /// Removes our tables. Already gone is success.
+    /// Removes [`TABLE`] and [`INGRESS_TABLE`]. Succeeds if they are already gone.
     pub fn clear(&self) -> io::Result<()> {
         let tables = [TABLE, INGRESS_TABLE].into_iter();
         let mut tables = tables.flat_map(|table| [(Family::V4, table), (Family::V6, table)]);
@@ -486,14 +489,14 @@ impl Nft {
         })
     }
 
-    /// All chains, of all programs.
+    /// Lists all chains, including those of other programs.
     pub fn chains(&self) -> io::Result<Vec<Chain>> {
         let mut request = Request::default();
         request.message(GET_CHAIN, DUMP, &header(0, 0));
         self.socket.dump(&request, firewall::parse_chain)
     }
 
-    /// All rules of a table, in order; none when it is gone.
+    /// Lists the rules of a table in order; empty if the table does not exist.
     pub fn rules(&self, of: u8, table: &str) -> io::Result<Vec<firewall::Rule>> {
         let mut request = Request::default();
         request
@@ -505,12 +508,12 @@ impl Nft {
         }
     }
 
-    /// Keys and values of a map; empty when there is none.
+    /// Lists the keys and values of a map in [`TABLE`]; empty if the map does not exist.
     pub fn elements(&self, family: Family, set: &str) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
         self.dump_set(family, TABLE, set, parse_elements)
     }
 
-    /// Keys of a set of [`Batch::add_counters`], and how many packets each has seen.
+    /// Lists the keys and packet counts of a set created by [`Batch::add_counters`].
     pub fn counts(
         &self,
         family: Family,
@@ -553,7 +556,7 @@ impl Nft {
         }
     }
 
-    /// How many connections are tracked in this namespace.
+    /// Returns the number of conntrack entries in this namespace.
     fn tracked(&self) -> io::Result<u32> {
         const GET_STATS: u16 = (1 << 8) | 5;
         const ENTRIES: u16 = 1;
@@ -564,30 +567,32 @@ impl Nft {
             Some(u32::from_be_bytes(count))
         })?;
         let count = found.first().copied();
-        count.ok_or_else(|| io::Error::other("the kernel does not say how many it tracks"))
+        count.ok_or_else(|| io::Error::other("the kernel did not report the number of conntrack entries"))
     }
 
-    /// Forgets streams of datagrams that were sent to one of these ports while it led nowhere: they would go on doing so.
-    pub fn forget_datagrams(&self, ports: &BTreeSet<u16>) -> io::Result<()> {
+    /// Deletes the conntrack entries of UDP flows that reached these ports before they had a DNAT
+    /// rule. Such flows would otherwise bypass the new rule.
+    pub fn delete_udp_flows(&self, ports: &BTreeSet<u16>) -> io::Result<()> {
         if ports.is_empty() {
             return Ok(());
         }
         self.forget(|flow| {
             i32::from(flow.protocol) == libc::IPPROTO_UDP
-                && flow.answers == flow.destination
+                && flow.reply_source == flow.destination
                 && ports.contains(&flow.port)
         })
     }
 
-    /// Forgets tracked connections for which `stale` is true: (protocol, original destination, the address that answers).
-    pub fn forget_connections(&self, stale: impl Fn(u8, IpAddr, IpAddr) -> bool) -> io::Result<()> {
-        self.forget(|flow| stale(flow.protocol, flow.destination, flow.answers))
+    /// Deletes the conntrack entries for which `stale(protocol, original destination, reply
+    /// source)` is true.
+    pub fn delete_connections(&self, stale: impl Fn(u8, IpAddr, IpAddr) -> bool) -> io::Result<()> {
+        self.forget(|flow| stale(flow.protocol, flow.destination, flow.reply_source))
     }
 
     fn forget(&self, stale: impl Fn(&Flow<'_>) -> bool) -> io::Result<()> {
         const GET: u16 = (1 << 8) | 1;
         const DELETE: u16 = (1 << 8) | 2;
-        // The kernel has one table for all namespaces and walks all of it, milliseconds long.
+        // Skip the dump if possible: it scans one table for all namespaces and takes milliseconds.
         if self.tracked()? == 0 {
             return Ok(());
         }
@@ -601,7 +606,7 @@ impl Nft {
             let mut request = Request::default();
             request
                 .message(DELETE, ACK, &header(family.number(), 0))
-                .attr(ANSWER | 0x8000, &tuple);
+                .attr(REPLY | 0x8000, &tuple);
             ignore_gone(self.socket.call(&request))?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! ICMP echo. The other side's kernel answers, whether or not any program runs there.
+//! ICMP echo probes. The remote kernel replies, so they need no process at the other end.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -11,16 +11,17 @@ use nix::sys::socket::{
 
 use super::family::Family;
 
-/// Bytes of a packet that passes wherever any does.
+/// The minimum IPv4 MTU in bytes: a packet of this size fits every working path.
 pub const SMALL: u32 = 68;
 
-/// Sends all at once, from the calling thread's namespace: to each address a packet of that size, IP header included, and
-/// not in fragments. Returns how long each answer took. At most 65,536, all of one family.
+/// Sends all probes (address, size including the IP header) unfragmented from the calling thread's
+/// namespace. Returns each round-trip time, or `None` if no reply came within `limit`. Takes at
+/// most 65,536 probes, all of one address family.
 pub fn ping(probes: &[(IpAddr, u32)], limit: Duration) -> io::Result<Vec<Option<Duration>>> {
     let Some(family) = probes.first().map(|(addr, _)| Family::of(*addr)) else {
         return Ok(Vec::new());
     };
-    // An IPv4 socket shows the IP header, an IPv6 socket does not.
+    // A raw IPv4 socket delivers the IP header; a raw IPv6 socket does not.
     let (request, reply, skipped) = match family {
         Family::V4 => (8, 0, family.header() as usize),
         Family::V6 => (128, 129, 0),
@@ -35,7 +36,7 @@ pub fn ping(probes: &[(IpAddr, u32)], limit: Duration) -> io::Result<Vec<Option<
         packet[6..8].copy_from_slice(&(number as u16).to_be_bytes());
         let sum = checksum(&packet[..8]);
         packet[2..4].copy_from_slice(&sum);
-        // One that cannot be sent gets no answer.
+        // A probe that cannot be sent counts as lost.
         let _ = socket.send_to(&packet, (*addr, 0));
     }
     socket.set_nonblocking(false)?;
@@ -43,7 +44,7 @@ pub fn ping(probes: &[(IpAddr, u32)], limit: Duration) -> io::Result<Vec<Option<
     let mut buffer = [0; 28];
     while answers.contains(&None) {
         let left = limit.saturating_sub(begin.elapsed());
-        // What has come in time is read in any case: this process may have been held up.
+        // Read queued replies even after the deadline, in case this process was stalled.
         socket.set_read_timeout(Some(left.max(Duration::from_micros(1))))?;
         let from = match socket.recv_from(&mut buffer) {
             Ok((_, from)) => from.ip(),
@@ -64,7 +65,7 @@ pub fn ping(probes: &[(IpAddr, u32)], limit: Duration) -> io::Result<Vec<Option<
     Ok(answers)
 }
 
-/// A raw socket. It sends and receives as one of UDP does.
+/// Opens a raw ICMP socket, wrapped in `UdpSocket` for its datagram methods.
 fn open(family: Family) -> io::Result<UdpSocket> {
     let (domain, protocol) = match family {
         Family::V4 => (AddressFamily::Inet, SockProtocol::Icmp),
@@ -76,18 +77,18 @@ fn open(family: Family) -> io::Result<UdpSocket> {
         SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
         protocol,
     )?);
-    make_room(&socket);
+    enlarge_buffers(&socket);
     discover_mtu(&socket, libc::IP_PMTUDISC_PROBE);
     Ok(socket)
 }
 
-/// Gives a socket room for bursts. Without the privilege the system's limit has to do.
-pub fn make_room(socket: &UdpSocket) {
+/// Enlarges a socket's buffers for bursts. Without CAP_NET_ADMIN the default size stays.
+pub fn enlarge_buffers(socket: &UdpSocket) {
     let _ = setsockopt(socket, sockopt::RcvBufForce, &(4 << 20));
     let _ = setsockopt(socket, sockopt::SndBufForce, &(4 << 20));
 }
 
-/// Sets `IP_MTU_DISCOVER`, which says whether IPv4 packets may be cut into fragments.
+/// Sets `IP_MTU_DISCOVER`, which controls whether IPv4 packets may be fragmented.
 pub fn discover_mtu(socket: &UdpSocket, how: i32) {
     // SAFETY: the pointer and length describe `how`, which lives across the call.
     unsafe {
@@ -101,7 +102,7 @@ pub fn discover_mtu(socket: &UdpSocket, how: i32) {
     }
 }
 
-/// Of RFC 1071. For IPv6 the kernel writes its own over it.
+/// Computes the Internet checksum (RFC 1071). For IPv6 the kernel overwrites it.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
     let sum = bytes.chunks_exact(2).fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([word[0], word[1]]));

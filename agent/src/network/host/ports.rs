@@ -1,4 +1,4 @@
-//! Ports of the host that lead to containers: taken, so that no other program gets them.
+//! Reserves published host ports by binding them, and lists the ports of other programs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -12,17 +12,19 @@ use nix::sys::socket::{
 use swarm_proto::v1::{PortProtocol, TakenPort};
 
 use super::Host;
-use super::sockets::{self, Listed};
+use super::sockets::{self, SocketInfo};
 
-/// A host with more such ports is described by its first.
+/// Maximum number of ports in use that a node reports.
 const TAKEN_MAX: usize = 256;
 
-/// Takes a port, at one of the host's addresses or at all; 0 = any free one. There is no socket when only the remains of closed
-/// connections hold it, whose program has ended: then the port is ours, and the socket can be had later.
+/// Reserves a port (0 = any free one) on the host address `at` (`None` = all addresses). Returns
+/// the socket and the port number. If only orphaned connections (such as TIME_WAIT) block the bind,
+/// the port counts as reserved without a socket, and the caller retries later.
 ///
 /// # Errors
-/// `EADDRINUSE`: a program has it. `EADDRNOTAVAIL`: the host has not that address.
-pub fn hold(
+/// Fails with `EADDRINUSE` if a process uses the port, and with `EADDRNOTAVAIL` if the host does
+/// not have the address.
+pub fn reserve(
     host: &Host,
     protocol: u8,
     port: u16,
@@ -34,7 +36,7 @@ pub fn hold(
         Err(error)
             if error.raw_os_error() == Some(libc::EADDRINUSE)
                 && i32::from(protocol) == libc::IPPROTO_TCP
-                && sockets::of_programs(protocol)?
+                && sockets::owned_by_processes(protocol)?
                     .iter()
                     .all(|found| found.port != port) =>
         {
@@ -57,7 +59,7 @@ fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {
         AddressFamily::Inet6
     };
     let holder = socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
-    refuse_all(&holder)?;
+    drop_all_packets(&holder)?;
     if tcp {
         setsockopt(&holder, sockopt::ReuseAddr, &true)?;
     }
@@ -66,16 +68,16 @@ fn take(protocol: u8, port: u16, at: IpAddr) -> io::Result<(OwnedFd, u16)> {
         &SockaddrStorage::from(SocketAddr::new(at, port)),
     )?;
     if tcp {
-        // Otherwise others could share the port in the same way.
+        // Without listening, another socket with SO_REUSEADDR could bind the same port.
         listen(&holder, Backlog::new(1)?)?;
     }
     let bound = SocketAddr::try_from(rustix::net::getsockname(&holder)?)?;
     Ok((holder, bound.port()))
 }
 
-/// Packets never come here while our rules are in place. While they are not, a client gets no answer
-/// and tries again, which is better than a connection to nobody.
-fn refuse_all(socket: &OwnedFd) -> io::Result<()> {
+/// Attaches a socket filter that drops all packets. They reach the socket only while our DNAT rules
+/// are missing; the client then retransmits instead of opening a connection that is never served.
+fn drop_all_packets(socket: &OwnedFd) -> io::Result<()> {
     let mut drop_packet = libc::sock_filter {
         code: (libc::BPF_RET | libc::BPF_K) as u16,
         jt: 0,
@@ -86,7 +88,8 @@ fn refuse_all(socket: &OwnedFd) -> io::Result<()> {
         len: 1,
         filter: &raw mut drop_packet,
     };
-    // SAFETY: the pointers and lengths describe `program` and its one instruction, which live across the call.
+    // SAFETY: the pointers and lengths describe `program` and its one instruction, which live
+    // across the call.
     let done = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -102,9 +105,9 @@ fn refuse_all(socket: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The program that has a port in the calling thread's namespace; `None` if it is not to be found.
+/// Returns the process that uses a port in the calling thread's namespace; `None` if unknown.
 pub fn program_at(protocol: u8, port: u16) -> io::Result<Option<String>> {
-    let sockets = sockets::of_programs(protocol)?.into_iter();
+    let sockets = sockets::owned_by_processes(protocol)?.into_iter();
     let here = sockets.filter(|socket| socket.port == port);
     let own = process::id() as i32;
     let owners = sockets::owners(&here.map(|socket| socket.inode).collect());
@@ -112,27 +115,27 @@ pub fn program_at(protocol: u8, port: u16) -> io::Result<Option<String>> {
     Ok(others.next().map(|(_, program)| program))
 }
 
-/// Ports at which other programs than this one wait for callers.
+/// The host ports on which other processes listen.
 #[derive(Debug, Default)]
 pub struct Taken {
-    /// Numbers of the sockets.
+    /// Socket inodes from the last scan.
     seen: Vec<u32>,
     ports: Vec<TakenPort>,
 }
 
 impl Taken {
-    /// Those of the calling thread's namespace now. Only what is new costs a look at all processes.
+    /// Rescans the calling thread's namespace. Searches `/proc` only if the sockets have changed.
     pub fn look(mut self) -> io::Result<Self> {
         let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
         let first = range.split_whitespace().next();
         let chosen_from: u16 = first
             .and_then(|first| first.parse().ok())
             .unwrap_or(u16::MAX);
-        let mut waiting = sockets::of_programs(libc::IPPROTO_TCP as u8)?;
-        let datagrams = sockets::of_programs(libc::IPPROTO_UDP as u8)?.into_iter();
-        // Who asks by datagrams has a port for the answers, for a moment.
+        let mut waiting = sockets::owned_by_processes(libc::IPPROTO_TCP as u8)?;
+        let datagrams = sockets::owned_by_processes(libc::IPPROTO_UDP as u8)?.into_iter();
+        // Skip ephemeral ports, which UDP clients bind only briefly.
         waiting.extend(datagrams.filter(|socket| socket.port < chosen_from));
-        waiting.retain(Listed::waits);
+        waiting.retain(SocketInfo::is_listening);
         let seen = waiting.iter().map(|socket| socket.inode).collect();
         if seen != self.seen {
             self.ports = described(&waiting);
@@ -141,13 +144,13 @@ impl Taken {
         Ok(self)
     }
 
-    /// In order.
+    /// Returns the ports, sorted by protocol, number and address.
     pub fn ports(&self) -> &[TakenPort] {
         &self.ports
     }
 }
 
-fn described(sockets: &[Listed]) -> Vec<TakenPort> {
+fn described(sockets: &[SocketInfo]) -> Vec<TakenPort> {
     let owners = sockets::owners(&sockets.iter().map(|socket| socket.inode).collect());
     let mut taken = Vec::new();
     for socket in sockets {

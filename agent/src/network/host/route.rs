@@ -1,4 +1,4 @@
-//! Links, addresses, routes, neighbours and forwarding entries of one namespace.
+//! An rtnetlink client for one namespace: interfaces, addresses, routes, neighbours, FDB and tc.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,15 +14,15 @@ use super::netlink::{
 
 mod devices;
 mod neighbours;
-mod ways;
+mod routes;
 
-pub use ways::NewRoute;
+pub use routes::NewRoute;
 
-/// Bytes of an Ethernet address.
+/// A MAC address.
 pub type Mac = [u8; 6];
 
 const AF_BRIDGE: u8 = libc::AF_BRIDGE as u8;
-/// In a header: both families of IP.
+/// The address family that selects both IPv4 and IPv6 in a dump.
 const BOTH: u8 = libc::AF_UNSPEC as u8;
 const IFLA_VXLAN_ID: u16 = 1;
 const IFLA_VXLAN_LOCAL: u16 = 4;
@@ -41,37 +41,37 @@ const IFLA_INFO_SLAVE_DATA: u16 = 5;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 
-/// A link as the kernel shows it.
+/// A network interface, as listed by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Number within its namespace.
+    /// The interface index in its namespace.
     pub index: u32,
-    /// Name within its namespace.
+    /// The interface name in its namespace.
     pub name: String,
-    /// Largest packet.
+    /// The MTU, in bytes.
     pub mtu: u32,
-    /// Ethernet address, if it has one of six bytes.
+    /// The MAC address, if the interface has a 6-byte hardware address.
     pub mac: Option<Mac>,
-    /// The bridge it is a port of.
+    /// The index of the bridge that the interface is a port of.
     pub master: Option<u32>,
-    /// As a bridge's port: kept apart from other such ports, and may get back what it has sent.
+    /// The (isolated, hairpin) flags of a bridge port.
     pub port: Option<(bool, bool)>,
-    /// Whether it is switched on.
+    /// Whether the interface is administratively up.
     pub up: bool,
-    /// "bridge", "veth"; empty for hardware.
+    /// The interface type, such as "bridge" or "veth"; empty for hardware.
     pub kind: String,
     /// Set for VXLAN devices.
     pub vxlan: Option<Vxlan>,
-    /// Links of one group belong together; 0 = none.
+    /// The interface group; 0 = none.
     pub group: u32,
 }
 
-/// What makes a VXLAN device the one we want.
+/// The parameters that identify a VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vxlan {
-    /// Network number.
+    /// The VXLAN network identifier.
     pub vni: u32,
-    /// Where its packets leave from.
+    /// The source address of encapsulated packets.
     pub local: IpAddr,
     /// UDP port.
     pub port: u16,
@@ -82,32 +82,32 @@ pub struct Vxlan {
 pub struct VethEnd<'a> {
     /// Name within its namespace.
     pub name: &'a str,
-    /// `None`: the kernel chooses.
+    /// The MAC address; `None` lets the kernel choose.
     pub mac: Option<Mac>,
     /// The namespace; `None` = the socket's.
     pub netns: Option<BorrowedFd<'a>>,
     /// The bridge it becomes a port of.
     pub master: Option<u32>,
-    /// Links of one group can be removed together.
+    /// The interface group, which allows removing several interfaces at once.
     pub group: u32,
 }
 
-/// Which packets go by which routing table.
+/// A policy routing rule (`ip rule`).
 #[derive(Clone, Copy, Debug)]
-pub struct Policy<'a> {
-    /// Of the packets.
+pub struct RoutingRule<'a> {
+    /// The address family.
     pub family: Family,
-    /// The lowest is asked first.
+    /// The rule's priority; lower values are evaluated first.
     pub priority: u32,
-    /// Number of the table.
+    /// The routing table for matching packets.
     pub table: u8,
-    /// Those that have come in by this link.
+    /// Matches packets with this input interface.
     pub arrives_by: Option<&'a str>,
-    /// Those whose mark is an address of this subnet.
+    /// Matches packets whose mark, read as an address, is in this subnet.
     pub marked: Option<IpNet>,
 }
 
-impl Policy<'_> {
+impl RoutingRule<'_> {
     fn write(&self, request: &mut Request, kind: u16, flags: u16) {
         const TO_TABLE: u8 = 1;
         const PRIORITY: u16 = 6;
@@ -131,7 +131,7 @@ impl Policy<'_> {
     }
 }
 
-/// Routing and links of the namespace that it was opened in.
+/// An rtnetlink socket, bound to the namespace where it was opened.
 #[derive(Debug)]
 pub struct Route {
     socket: Socket,
@@ -168,14 +168,14 @@ fn address_header(addr: IpNet, index: u32) -> [u8; 8] {
     header[0] = Family::of(addr.addr()).number();
     header[1] = addr.prefix_len();
     if let IpNet::V6(_) = addr {
-        // Nobody else has it: it can be used at once, without asking around.
+        // The address is known to be unique, so skip duplicate address detection.
         header[2] = libc::IFA_F_NODAD as u8;
     }
     header[4..8].copy_from_slice(&index.to_ne_bytes());
     header
 }
 
-/// Link and address of an `RTM_NEWADDR`, unless it is one that IPv6 gives to every link.
+/// Parses the interface index and address of an `RTM_NEWADDR`. Skips IPv6 link-local addresses.
 pub(crate) fn parse_address(payload: &[u8]) -> Option<(u32, IpNet)> {
     let index = as_u32(payload.get(4..8)?)?;
     let body = payload.get(8..)?;
@@ -186,24 +186,24 @@ pub(crate) fn parse_address(payload: &[u8]) -> Option<(u32, IpNet)> {
     Some((index, IpNet::new(addr, payload[1]).ok()?)).filter(|_| !given)
 }
 
-/// Link and destination of an `RTM_NEWROUTE`, unless it is a default route.
+/// Parses the interface index and destination of an `RTM_NEWROUTE`. Skips default routes.
 pub(crate) fn parse_route(payload: &[u8]) -> Option<(u32, IpNet)> {
     let body = payload.get(12..)?;
     let addr = attribute(body, libc::RTA_DST).and_then(address)?;
     if Family::of(addr).number() != payload[0] {
-        // A label of MPLS, for example.
+        // Not an IP route; an MPLS label, for example.
         return None;
     }
     let link = attribute(body, libc::RTA_OIF).and_then(as_u32).unwrap_or(0);
     Some((link, IpNet::new(addr, payload[1]).ok()?))
 }
 
-/// Link, address and MAC of a permanent `RTM_NEWNEIGH`.
+/// Parses the interface index, IP address and MAC address of a permanent `RTM_NEWNEIGH`.
 pub(crate) fn parse_neighbour(payload: &[u8]) -> Option<(u32, IpAddr, Mac)> {
     parse_neighbour_in(libc::NUD_PERMANENT, payload)
 }
 
-/// Link and attributes of an `RTM_NEWNEIGH` in one of these states.
+/// Returns the interface index and attributes of an `RTM_NEWNEIGH` in one of `states`.
 fn neighbour_in(states: u16, payload: &[u8]) -> Option<(u32, &[u8])> {
     let state = u16::from_ne_bytes(payload.get(8..10)?.try_into().ok()?);
     (state & states != 0).then_some((as_u32(payload.get(4..8)?)?, payload.get(12..)?))
@@ -218,7 +218,7 @@ fn parse_neighbour_in(states: u16, payload: &[u8]) -> Option<(u32, IpAddr, Mac)>
     ))
 }
 
-/// An `RTM_NEWLINK`.
+/// Parses an `RTM_NEWLINK`.
 pub(crate) fn parse_link(payload: &[u8]) -> Option<Link> {
     let index = as_u32(payload.get(4..8)?)?;
     let flags = as_u32(payload.get(8..12)?)?;
@@ -285,14 +285,14 @@ impl Route {
         self.socket.call(&request)
     }
 
-    /// Every link.
+    /// Lists all interfaces.
     pub fn links(&self) -> io::Result<Vec<Link>> {
         let mut request = Request::default();
         request.message(libc::RTM_GETLINK, DUMP, &link_header(0, 0, false));
         self.socket.dump(&request, parse_link)
     }
 
-    /// The link of that name.
+    /// Returns the interface with this name, if it exists.
     pub fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let mut request = Request::default();
         request
@@ -304,21 +304,21 @@ impl Route {
         }
     }
 
-    /// Every address with its link's number, but those that IPv6 gives to every link.
+    /// Lists all addresses except IPv6 link-local ones, with their interface index.
     pub fn addresses(&self) -> io::Result<Vec<(u32, IpNet)>> {
         let mut request = Request::default();
         request.message(libc::RTM_GETADDR, DUMP, &[BOTH; 8]);
         self.socket.dump(&request, parse_address)
     }
 
-    /// Destinations of all routes except default ones, with the link they leave by.
+    /// Lists the output interface and destination of all routes except default routes.
     pub fn routes(&self) -> io::Result<Vec<(u32, IpNet)>> {
         let mut request = Request::default();
         request.message(libc::RTM_GETROUTE, DUMP, &[BOTH; 12]);
         self.socket.dump(&request, parse_route)
     }
 
-    /// The gateway of the default route; that of IPv4, if there are two.
+    /// Returns the default gateway, preferring IPv4 if both families have one.
     pub fn default_gateway(&self) -> io::Result<Option<IpAddr>> {
         let mut request = Request::default();
         request.message(libc::RTM_GETROUTE, DUMP, &[BOTH; 12]);
@@ -330,12 +330,12 @@ impl Route {
         Ok(found.first().copied())
     }
 
-    /// Makes a bridge that is up. Already there is success.
+    /// Creates a bridge and brings it up. Succeeds if it already exists.
     pub fn add_bridge(&self, name: &str, mtu: u32, mac: Option<Mac>) -> io::Result<()> {
         self.add_bridge_to(0, name, mtu, mac)
     }
 
-    /// The same, in a group of links.
+    /// Creates a bridge in an interface group and brings it up. Succeeds if it already exists.
     pub fn add_bridge_to(
         &self,
         group: u32,
@@ -365,8 +365,8 @@ impl Route {
         }))
     }
 
-    /// Makes a VXLAN device: its UDP socket in this socket's namespace, the device itself in `netns`,
-    /// in one step, so that nothing can be left between the two.
+    /// Creates a VXLAN device in `netns` whose UDP socket is in this socket's namespace. Uses a
+    /// single request, so that a crash cannot leave the device in the wrong namespace.
     pub fn add_vxlan(
         &self,
         name: &str,
@@ -401,7 +401,8 @@ impl Route {
         })
     }
 
-    /// Makes a veth pair, named and placed in one step. The far end is not up yet: the kernel refuses it here.
+    /// Creates a veth pair with its final names and namespaces in one request. The far end stays
+    /// down, because the kernel cannot bring it up in the same request.
     pub fn add_veth(&self, near: VethEnd<'_>, far: VethEnd<'_>, mtu: u32) -> io::Result<()> {
         self.call(|request| {
             request.message(
@@ -430,7 +431,7 @@ impl Route {
         })
     }
 
-    /// Shows what a bridge passes of IPv6 to the packet rules, whatever the host does with other bridges.
+    /// Passes this bridge's IPv6 traffic to netfilter, regardless of the host-wide setting.
     pub fn filter_bridged_ipv6(&self, bridge: u32) -> io::Result<()> {
         const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
         self.call(|request| {
@@ -452,7 +453,7 @@ impl Route {
         })
     }
 
-    /// Sets the Ethernet address of a link.
+    /// Sets the MAC address of an interface.
     pub fn set_mac(&self, index: u32, mac: Mac) -> io::Result<()> {
         self.call(|request| {
             request
@@ -461,7 +462,7 @@ impl Route {
         })
     }
 
-    /// Sets the largest packet of a link.
+    /// Sets the MTU of an interface.
     pub fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {
         self.call(|request| {
             request
@@ -470,8 +471,8 @@ impl Route {
         })
     }
 
-    /// Settings of a bridge's port: `isolated` reaches the bridge itself but no other isolated port;
-    /// `hairpin` may get back what it has sent.
+    /// Sets the flags of a bridge port. An `isolated` port reaches the bridge but no other isolated
+    /// port; a `hairpin` port can receive frames that it has sent.
     pub fn set_port(&self, index: u32, isolated: bool, hairpin: bool) -> io::Result<()> {
         self.call(|request| {
             request
@@ -487,7 +488,7 @@ impl Route {
         })
     }
 
-    /// A bridge's port on which the bridge learns no addresses.
+    /// Disables MAC address learning on a bridge port.
     pub fn stop_learning(&self, index: u32) -> io::Result<()> {
         self.call(|request| {
             request
@@ -502,7 +503,7 @@ impl Route {
         })
     }
 
-    /// Removes a link. Already gone is success.
+    /// Removes an interface. Succeeds if it is already gone.
     pub fn remove_link(&self, name: &str) -> io::Result<()> {
         ignore_gone(self.call(|request| {
             request
@@ -511,7 +512,8 @@ impl Route {
         }))
     }
 
-    /// Removes all links of a group at once: the kernel waits for its readers only once. None is success.
+    /// Removes all interfaces of a group, at the cost of one RCU grace period. Succeeds if the
+    /// group is empty.
     pub fn remove_group(&self, group: u32) -> io::Result<()> {
         ignore_gone(self.call(|request| {
             request
@@ -520,7 +522,7 @@ impl Route {
         }))
     }
 
-    /// Gives a link an address. Already there is success.
+    /// Adds an address to an interface. Succeeds if it already exists.
     pub fn add_address(&self, index: u32, addr: IpNet) -> io::Result<()> {
         ignore_exists(self.call(|request| {
             request
@@ -534,9 +536,9 @@ impl Route {
         }))
     }
 
-    /// Adds a default route that leads to `gateway` on the link, whatever addresses that has: in a table of its own,
-    /// or as a last resort.
-    pub fn set_detour(&self, index: u32, gateway: IpAddr, table: Option<u8>) -> io::Result<()> {
+    /// Adds an `onlink` default route via `gateway` to `table`. With `None`, adds it to the main
+    /// table with a high metric, as a fallback.
+    pub fn add_onlink_default_route(&self, index: u32, gateway: IpAddr, table: Option<u8>) -> io::Result<()> {
         const LAST_RESORT: u32 = 4096;
         const ONLINK: u32 = 4;
         let [a, b, c, d] = ONLINK.to_ne_bytes();
@@ -565,7 +567,7 @@ impl Route {
         }))
     }
 
-    /// Routes a subnet straight onto a link, in a table of its own. Already there is success.
+    /// Adds a directly connected route to `table`. Succeeds if it already exists.
     pub fn set_route_in(&self, table: u8, index: u32, destination: IpNet) -> io::Result<()> {
         let header = [
             Family::of(destination.addr()).number(),
@@ -589,23 +591,23 @@ impl Route {
         }))
     }
 
-    /// Has some packets go by another table first. Already there is success.
-    pub fn add_policy(&self, policy: Policy<'_>) -> io::Result<()> {
+    /// Adds a policy routing rule. Succeeds if it already exists.
+    pub fn add_routing_rule(&self, policy: RoutingRule<'_>) -> io::Result<()> {
         ignore_exists(self.call(|request| policy.write(request, libc::RTM_NEWRULE, CREATE | EXCL)))
     }
 
-    /// Takes it back. Already gone is success.
-    pub fn remove_policy(&self, policy: Policy<'_>) -> io::Result<()> {
+    /// Removes a policy routing rule. Succeeds if it is already gone.
+    pub fn remove_routing_rule(&self, policy: RoutingRule<'_>) -> io::Result<()> {
         ignore_gone(self.call(|request| policy.write(request, libc::RTM_DELRULE, 0)))
     }
 
-    /// Has a program see, and change, what arrives by a link, or what leaves. It replaces ours in one step.
+    /// Attaches a tc BPF filter on ingress (`arrives`) or egress, atomically replacing our old one.
     pub fn filter(&self, index: u32, arrives: bool, program: BorrowedFd<'_>) -> io::Result<()> {
         const KIND: u16 = 1;
         const OPTIONS: u16 = 2;
         const PROGRAM: u16 = 6;
         const FLAGS: u16 = 8;
-        /// What the program answers decides.
+        /// Direct action: the program's return value is the verdict.
         const DIRECT: u32 = 1;
         const CLSACT: u32 = 0xffff_fff1;
         const ARRIVING: u32 = 0xffff_fff2;

@@ -1,4 +1,5 @@
-//! Kernel settings of the host that containers need: found, changed, and given back.
+//! The host's IPv4 forwarding sysctls: enables them per interface for containers, and restores
+//! them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,10 +12,11 @@ use super::nft::{Batch, TABLE, Value, link_name};
 use super::route::Link;
 use crate::network::ingress::LINK as INGRESS;
 
-/// Set of links: what comes in by them goes to containers or nowhere.
+/// The nftables set of interfaces on which we enabled forwarding. Packets from them are forwarded
+/// only to containers.
 pub(crate) const OPENED: &str = "opened";
 
-/// Our rules as the kernel shows them.
+/// A snapshot of our nftables table, for detecting changes by other programs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Written {
     pub(crate) chains: Vec<Chain>,
@@ -23,20 +25,20 @@ pub(crate) struct Written {
     pub(crate) opened: BTreeSet<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Kernel settings of the host that containers need: those of IPv4, the family of all bridges.
+/// The host's forwarding settings for containers. IPv4 only, like all bridges.
 #[derive(Debug, Default)]
 pub struct HostSettings {
-    /// The host forwards for everybody: somebody else's wish.
+    /// Whether the operator or another program has enabled `ip_forward`.
     router: bool,
-    /// Links on which we have turned forwarding on.
+    /// Interfaces on which we enabled forwarding.
     opened: BTreeSet<String>,
-    /// Those of them that are bridges, of virtual machines say.
+    /// The bridges among `opened`, such as those of virtual machines.
     bridges: BTreeSet<String>,
     pub(crate) written: Option<Written>,
 }
 
 impl HostSettings {
-    /// The links, as a set of packet rules holds them.
+    /// Returns the elements of the [`OPENED`] set.
     pub fn opened(&self) -> Vec<(Vec<u8>, Value)> {
         let names = self.opened.iter();
         names
@@ -44,14 +46,15 @@ impl HostSettings {
             .collect()
     }
 
-    /// Bridges of others. Where br_netfilter is on, what they pass from port to port is seen as forwarded.
+    /// Returns other programs' bridges. With br_netfilter on, their bridged traffic passes the
+    /// forward hook.
     pub(crate) fn bridges(&self) -> impl Iterator<Item = &str> {
         self.bridges.iter().map(String::as_str)
     }
 
-    /// Takes over what an earlier process has set. If its rules are gone, nobody knows which links forwarded
-    /// before it came: then all that do were opened by it, unless the host is a router.
-    /// `ours`: the links of our bridges.
+    /// Recovers the interfaces on which a previous process enabled forwarding. If its rules are
+    /// gone, every forwarding interface counts, unless the host is a router. `ours` names our
+    /// bridges.
     pub fn adopt(&mut self, host: &Host, ours: &[String]) -> io::Result<()> {
         let known = host.nft.chains()?.iter().any(|chain| chain.table == TABLE);
         self.opened = if known {
@@ -74,8 +77,9 @@ impl HostSettings {
         Ok(())
     }
 
-    /// Turns forwarding on where packets for containers come in. `ip_forward` stays as it is: with
-    /// it the host would route for everybody. `ours`: the links of our bridges. True if the set of links has changed.
+    /// Enables forwarding on each interface where container traffic can arrive. Leaves `ip_forward`
+    /// alone, because it would make the host a general router. `ours` names our bridges. Returns
+    /// true if the set of interfaces changed.
     pub(crate) fn open(
         &mut self,
         host: &Host,
@@ -87,7 +91,7 @@ impl HostSettings {
             let mut opened = Vec::new();
             for name in uplinks(links, ours) {
                 let path = forwarding(name);
-                // A link that has just gone, or speaks no IPv4, has no such setting.
+                // The sysctl is missing if the interface was just removed or has no IPv4.
                 if netns::read_sysctl(&path).is_ok_and(|on| on != "1")
                     && netns::sysctl(&path, "1").is_ok()
                 {
@@ -115,9 +119,9 @@ impl HostSettings {
         Ok((&self.opened, &self.bridges) != (&before.0, &before.1))
     }
 
-    /// Leaves the host as it was.
+    /// Restores the host's forwarding settings.
     pub fn withdraw(&mut self, host: &Host) -> io::Result<()> {
-        // First: without the rules below, a host that goes on forwarding is a router for everybody.
+        // This must precede the removal of our rules, or the host would be an open router.
         host.run(|| {
             if netns::read_sysctl("ipv4/ip_forward")? != "1" {
                 for name in &self.opened {
@@ -129,7 +133,7 @@ impl HostSettings {
     }
 }
 
-/// Takes our rules for these links out of iptables' chain for forwarded packets.
+/// Removes our accept rules for these interfaces from the iptables `FORWARD` chain.
 pub(crate) fn forget_links(host: &Host, family: Family, links: &[&str]) -> io::Result<()> {
     let rules = host.nft.rules(family.number(), "filter")?;
     let mut batch = Batch::new(family);
@@ -150,12 +154,12 @@ fn forwarding(link: &str) -> String {
 fn bridge_settings(link: &str) -> [(String, &'static str); 2] {
     [
         (forwarding(link), "1"),
-        // A published port also answers at 127.0.0.1.
+        // Makes published ports reachable at 127.0.0.1.
         (format!("ipv4/conf/{link}/route_localnet"), "1"),
     ]
 }
 
-/// Links by which packets for containers may come in.
+/// Returns the interfaces on which traffic for containers can arrive.
 pub(crate) fn uplinks<'a>(links: &'a [Link], ours: &[String]) -> impl Iterator<Item = &'a str> {
     let own = links.iter().filter(|link| link.master.is_none());
     own.map(|link| link.name.as_str()).filter(|name| {

@@ -1,4 +1,4 @@
-//! The sockets of one network namespace, and who is connected to its programs.
+//! Lists the sockets and TCP connections of a network namespace through `sock_diag`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::{fs, io};
 use super::family::address;
 use super::netlink::{DUMP, Request, Socket, as_u32, attribute};
 
-// `TCP_…` of the kernel.
+// The kernel's `TCP_*` states.
 const ESTABLISHED: u8 = 1;
 const SYN_RECV: u8 = 3;
 const FIN_WAIT1: u8 = 4;
@@ -18,38 +18,39 @@ const LAST_ACK: u8 = 9;
 const LISTENING: u8 = 10;
 const CLOSING: u8 = 11;
 
-/// Retransmissions in a row after which the peer of a closed socket counts as unreachable: 1.4 s on a LAN.
+/// Retransmissions in a row after which the peer of a closed socket counts as unreachable: 1.4 s on
+/// a LAN.
 const RETRANSMISSIONS_MAX: u8 = 3;
 
 /// A socket, as the kernel lists it.
 #[derive(Clone, Copy, Debug)]
-pub struct Listed {
+pub struct SocketInfo {
     /// `IPPROTO_TCP` or `IPPROTO_UDP`.
     pub protocol: u8,
     state: u8,
-    /// Its own.
+    /// The local port.
     pub port: u16,
-    /// `None`: all addresses.
+    /// The local address; `None` = wildcard.
     pub at: Option<IpAddr>,
-    /// Number of its file; 0 when no program has it any more.
+    /// The socket's inode; 0 if no process has it open.
     pub inode: u32,
     peer: Option<IpAddr>,
     /// The peer has sent data, and the application has written nothing since.
     unanswered: bool,
     /// The peer has not acknowledged all that the application has written.
     unacknowledged: bool,
-    /// Some of that has not left the socket yet.
+    /// Some of the written data has not been sent yet.
     unsent: bool,
     /// Consecutive retransmissions without an acknowledgement.
     retransmissions: u8,
-    /// Since the last data, either way.
+    /// Time since data was last sent or received.
     idle: Duration,
 }
 
-impl Listed {
-    /// Anybody may call.
-    pub fn waits(&self) -> bool {
-        // Datagrams from everybody come without a connection.
+impl SocketInfo {
+    /// Whether this is a listening TCP socket or an unconnected UDP socket.
+    pub fn is_listening(&self) -> bool {
+        // The kernel reports an unconnected UDP socket as closed.
         let waiting = match i32::from(self.protocol) {
             libc::IPPROTO_TCP => LISTENING,
             _ => CLOSED,
@@ -62,7 +63,8 @@ impl Listed {
         [SYN_RECV, ESTABLISHED, CLOSE_WAIT].contains(&self.state)
     }
 
-    /// The application has closed the connection, and the kernel is still delivering data or the FIN to a reachable peer.
+    /// The application has closed the connection, and the kernel is still delivering data or the
+    /// FIN to a reachable peer.
     fn is_flushing(&self) -> bool {
         [FIN_WAIT1, CLOSING, LAST_ACK].contains(&self.state)
             && self.retransmissions < RETRANSMISSIONS_MAX
@@ -75,8 +77,8 @@ impl Listed {
     }
 }
 
-/// All sockets of the calling thread's namespace, of either family of IP.
-fn all(protocol: u8) -> io::Result<Vec<Listed>> {
+/// Lists the IPv4 and IPv6 sockets of a protocol in the calling thread's namespace.
+fn all(protocol: u8) -> io::Result<Vec<SocketInfo>> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const ALL_STATES: u32 = u32::MAX;
     const INFO: u16 = 2;
@@ -102,14 +104,14 @@ fn all(protocol: u8) -> io::Result<Vec<Listed>> {
             let known = |at: IpAddr| Some(at).filter(|at| !at.is_unspecified());
             let number = |at: usize| as_u32(found.get(at..at + 4)?);
             let info = attribute(found.get(ATTRIBUTES..)?, INFO);
-            Some(Listed {
+            Some(SocketInfo {
                 protocol,
                 state: found[1],
                 port: u16::from_be_bytes(found[4..6].try_into().ok()?),
                 at: known(address(&found[8..8 + length])?),
                 inode: number(INODE)?,
                 peer: known(address(&found[24..24 + length])?),
-                unanswered: number(UNREAD)? > 0 || info.is_some_and(was_asked),
+                unanswered: number(UNREAD)? > 0 || info.is_some_and(has_unanswered_data),
                 unacknowledged: number(WRITTEN)? > 0,
                 unsent: info.is_some_and(has_unsent),
                 retransmissions: match found[TIMER] {
@@ -123,18 +125,19 @@ fn all(protocol: u8) -> io::Result<Vec<Listed>> {
     Ok(all)
 }
 
-/// How many milliseconds ago data was sent, and received, by the kernel's `struct tcp_info`.
+/// Returns the milliseconds since data was last (sent, received), from a `struct tcp_info`.
 fn last_data(info: &[u8]) -> Option<(u32, u32)> {
     let ago = |at: usize| info.get(at..).and_then(as_u32);
     ago(44).zip(ago(52))
 }
 
-/// Data has come since the last was sent.
-fn was_asked(info: &[u8]) -> bool {
+/// Whether data was received after the last data was sent.
+fn has_unanswered_data(info: &[u8]) -> bool {
     const DATA_SEGMENTS_IN: usize = 152;
     const DATA_SEGMENTS_OUT: usize = 156;
     let count = |at: usize| info.get(at..).and_then(as_u32);
-    // The times are in clock ticks, and the first request usually arrives in the tick of the handshake.
+    // The times are in clock ticks, and the first request usually arrives in the tick of the
+    // handshake.
     let is_first = count(DATA_SEGMENTS_IN) > Some(0) && count(DATA_SEGMENTS_OUT) == Some(0);
     is_first || last_data(info).is_some_and(|(sent, received)| received < sent)
 }
@@ -149,14 +152,14 @@ fn idle(info: &[u8]) -> Duration {
     Duration::from_millis(newest.into())
 }
 
-/// Those that a program has.
-pub fn of_programs(protocol: u8) -> io::Result<Vec<Listed>> {
+/// Lists the sockets that a process has open.
+pub fn owned_by_processes(protocol: u8) -> io::Result<Vec<SocketInfo>> {
     let mut sockets = all(protocol)?;
     sockets.retain(|socket| socket.inode != 0);
     Ok(sockets)
 }
 
-/// The programs that have these sockets: "nginx (812)". Looks at all files of all processes.
+/// Maps socket inodes to their process, as PID and "nginx (812)". Scans all of `/proc/*/fd`.
 pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
     let mut found = BTreeMap::new();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -187,28 +190,28 @@ pub fn owners(wanted: &BTreeSet<u32>) -> BTreeMap<u32, (i32, String)> {
 
 /// A snapshot of the TCP sockets of a namespace.
 #[derive(Debug)]
-pub struct Connections(Vec<Listed>);
+pub struct Connections(Vec<SocketInfo>);
 
 impl Connections {
-    /// Lists those of the calling thread's namespace.
+    /// Lists the TCP sockets of the calling thread's namespace.
     pub fn list() -> io::Result<Self> {
         all(libc::IPPROTO_TCP as u8).map(Self)
     }
 
     /// The ports that have a listening socket.
     pub fn listening_ports(&self) -> BTreeSet<u16> {
-        let listening = self.0.iter().filter(|socket| socket.waits());
+        let listening = self.0.iter().filter(|socket| socket.is_listening());
         listening.map(|socket| socket.port).collect()
     }
 
-    fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &Listed> {
+    fn inbound(&self, ports: &BTreeSet<u16>) -> impl Iterator<Item = &SocketInfo> {
         self.0.iter().filter(|socket| socket.is_inbound(ports))
     }
 
-    /// For each inbound connection that is in use, the time after which it may be idle: without a request in progress,
-    /// and without data for `idle`. Zero if that can happen at any moment.
+    /// For each inbound connection that is in use, the time after which it may be idle: without a
+    /// request in progress, and without data for `idle`. Zero if that can happen at any moment.
     pub fn in_use(&self, ports: &BTreeSet<u16>, idle: Duration) -> Vec<Duration> {
-        let remaining = |socket: &Listed| {
+        let remaining = |socket: &SocketInfo| {
             if !socket.is_open() {
                 return socket.is_flushing().then_some(Duration::ZERO);
             }
@@ -218,21 +221,23 @@ impl Connections {
         self.inbound(ports).filter_map(remaining).collect()
     }
 
-    /// Whether closing an inbound connection could lose a request: one is in progress, or the client was active within
-    /// `pause` and is not waiting for a response that is still in the socket.
+    /// Whether closing an inbound connection could lose a request: one is in progress, or the
+    /// client was active within `pause` and is not waiting for a response that is still in the
+    /// socket.
     pub fn expect_requests(&self, ports: &BTreeSet<u16>, pause: Duration) -> bool {
         let mut open = self.inbound(ports).filter(|socket| socket.is_open());
         open.any(|socket| socket.unanswered || (!socket.unsent && socket.idle < pause))
     }
 
-    /// Whether the kernel is still delivering the end of an inbound connection that the application has closed.
+    /// Whether the kernel is still delivering the end of an inbound connection that the application
+    /// has closed.
     pub fn are_flushing(&self, ports: &BTreeSet<u16>) -> bool {
-        self.inbound(ports).any(Listed::is_flushing)
+        self.inbound(ports).any(SocketInfo::is_flushing)
     }
 }
 
-/// Tells of connections that have ended, in the calling thread's namespace.
-pub fn ends() -> io::Result<Socket> {
+/// Subscribes to TCP socket destruction events in the calling thread's namespace.
+pub fn watch_closed_sockets() -> io::Result<Socket> {
     const TCP_ENDED: u32 = 1;
     const TCP6_ENDED: u32 = 3;
     Socket::listen(libc::NETLINK_SOCK_DIAG, &[TCP_ENDED, TCP6_ENDED])
@@ -245,8 +250,8 @@ mod tests {
     const IDLE: Duration = Duration::from_secs(5);
 
     /// A connection to port 80 that has been idle for a minute, after `change`.
-    fn one(state: u8, change: impl FnOnce(&mut Listed)) -> Connections {
-        let mut socket = Listed {
+    fn one(state: u8, change: impl FnOnce(&mut SocketInfo)) -> Connections {
+        let mut socket = SocketInfo {
             protocol: libc::IPPROTO_TCP as u8,
             state,
             port: 80,
@@ -273,7 +278,7 @@ mod tests {
         assert!(!in_use(one(ESTABLISHED, |_| {})));
         for state in [FIN_WAIT1, CLOSING, LAST_ACK] {
             assert!(in_use(one(state, |_| {})));
-            let unreachable = |it: &mut Listed| it.retransmissions = RETRANSMISSIONS_MAX;
+            let unreachable = |it: &mut SocketInfo| it.retransmissions = RETRANSMISSIONS_MAX;
             assert!(!in_use(one(state, unreachable)));
             assert!(!in_use(one(state, |it| it.port = 40000)), "outbound");
             assert!(!in_use(one(state, |it| it.peer = it.at)), "health check");
@@ -298,10 +303,10 @@ mod tests {
     #[test]
     fn a_first_request_in_the_tick_of_the_handshake_is_unanswered() {
         let mut info = [0; 160];
-        assert!(!was_asked(&info));
+        assert!(!has_unanswered_data(&info));
         info[152..156].copy_from_slice(&1u32.to_ne_bytes());
-        assert!(was_asked(&info));
+        assert!(has_unanswered_data(&info));
         info[156..160].copy_from_slice(&1u32.to_ne_bytes());
-        assert!(!was_asked(&info));
+        assert!(!has_unanswered_data(&info));
     }
 }

@@ -1,4 +1,5 @@
-//! Notices that somebody has changed the host's links, addresses, routes, settings, packet rules or mounts.
+//! Wakes the repair loop when the host's interfaces, addresses, routes, sysctls, nftables rules or
+//! mounts change.
 
 use std::fs::File;
 use std::io;
@@ -10,12 +11,13 @@ use tokio::io::unix::AsyncFd;
 use super::netlink::Socket;
 use super::netns;
 
-/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR`, `_IPV4_NETCONF`, `_IPV6_NETCONF`
+/// `RTNLGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR`, `_IPV4_NETCONF`,
+/// `_IPV6_NETCONF`
 const ROUTING: [u32; 7] = [1, 5, 7, 8, 9, 24, 25];
 /// `NFNLGRP_NFTABLES`
 const PACKET_RULES: [u32; 1] = [7];
 
-/// Listens to the kernel.
+/// Subscriptions to rtnetlink, nftables and mount table notifications.
 #[derive(Debug)]
 pub struct HostWatcher {
     routing: AsyncFd<Socket>,
@@ -24,7 +26,7 @@ pub struct HostWatcher {
 }
 
 impl HostWatcher {
-    /// Listens from now on, in that namespace (`None` = where this process is). Call it inside a tokio runtime.
+    /// Subscribes in `netns` (`None` = that of this process). Must be called in a tokio runtime.
     pub fn open(netns: Option<BorrowedFd<'_>>) -> io::Result<Self> {
         let (routing, packet_rules) = netns::run_in(netns, || {
             Ok((
@@ -42,8 +44,8 @@ impl HostWatcher {
     /// Returns when something has changed since the last call.
     pub async fn changed(&self) -> io::Result<()> {
         tokio::select! {
-            news = drain(&self.routing) => news,
-            news = drain(&self.packet_rules) => news,
+            result = drain(&self.routing) => result,
+            result = drain(&self.packet_rules) => result,
             ready = self.mounts.ready(Interest::PRIORITY) => {
                 ready?.clear_ready();
                 Ok(())
@@ -52,13 +54,14 @@ impl HostWatcher {
     }
 }
 
-/// Waits for readiness of a descriptor.
+/// Registers a descriptor with the tokio reactor.
 pub fn register<T: AsRawFd>(inner: T, interest: Interest) -> io::Result<AsyncFd<T>> {
-    // SAFETY: sockets, files and owned descriptors keep one open descriptor for as long as they live.
+    // SAFETY: sockets, files and owned descriptors keep one open descriptor for as long as they
+    // live.
     unsafe { AsyncFd::register_with_interest(inner, interest) }.map_err(Into::into)
 }
 
-/// Waits for notifications and throws them away: they wake, what is there decides.
+/// Waits for notifications and discards them; the caller reads the current state instead.
 async fn drain(socket: &AsyncFd<Socket>) -> io::Result<()> {
     let mut buffer = [0; 8 << 10];
     let mut ready = socket.readable().await?;
@@ -68,7 +71,7 @@ async fn drain(socket: &AsyncFd<Socket>) -> io::Result<()> {
                 ready.clear_ready();
                 return Ok(());
             }
-            // More than fits into the socket: as good as any news.
+            // A queue overflow also means that something changed.
             Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
             other => other?,
         }

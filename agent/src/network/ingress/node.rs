@@ -1,4 +1,5 @@
-//! The node's side: its place on the ingress network, and the rules that lead from its ports to tasks.
+//! The node's side of ingress: its interface on the ingress network, and the DNAT rules from
+//! published ports to tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,72 +18,73 @@ use crate::network::host::netns;
 use crate::network::host::nft::{
     Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port, address_protocol_and_port,
 };
-use crate::network::host::ports::{hold, program_at};
-use crate::network::host::route::Policy;
+use crate::network::host::ports::{reserve, program_at};
+use crate::network::host::route::RoutingRule;
 use crate::network::inner::Inner;
 use crate::network::overlay::{Overlay, mac_of};
 use crate::network::{NetworkError, NetworkView, failed_to};
 use crate::owner::Owner;
 
-/// Ports at all addresses, and at one: with tasks behind them,
+/// Verdict maps of the ports that have backends: on all host addresses, and on a specific one.
 const PORTS: &str = "ports";
 const PORTS_AT: &str = "ports-at";
-/// and with none.
+/// Sets of the ports that have no backend: on all host addresses, and on a specific one.
 const CLOSED: &str = "closed";
 const CLOSED_AT: &str = "closed-at";
-/// Routing table of what goes to tasks. Not the host's own: the network's addresses may be somebody else's, further away.
+/// Routing table for traffic to tasks. The main table is not used, because the ingress subnet may
+/// overlap an external network.
 const TABLE: u8 = 101;
-/// Marks packets that go by that table. It lies in no other program's usual bits.
-const TO_TASKS: Ipv4Addr = Ipv4Addr::new(1, 0, 87, 83);
-/// Bytes.
+/// The packet mark that selects [`TABLE`]. It avoids the bits that other programs commonly use.
+const INGRESS_MARK: Ipv4Addr = Ipv4Addr::new(1, 0, 87, 83);
+/// Length of a TCP header without options, in bytes.
 const TCP_HEADER: u32 = 20;
 
-/// What this node has on the ingress network.
+/// This node's endpoint on the ingress network, and its published ports.
 #[derive(Debug, Default)]
-pub(in crate::network) struct NodePlace {
+pub(in crate::network) struct IngressEndpoint {
     network: Option<NetworkId>,
     plan: Option<Plan>,
-    /// Sockets that keep other programs from the ports; `None` for one that could not be had yet.
+    /// Sockets that reserve the ports; `None` for a port that could not be bound yet.
     held: BTreeMap<Port, Option<OwnedFd>>,
-    /// Ports that another program has, and which.
+    /// Ports that another process uses, with that process's name.
     taken: BTreeMap<Port, String>,
-    /// Its link, and the tasks that it knows behind it.
+    /// The ingress interface's index. `known` holds the tasks that have a neighbour entry on it.
     link: u32,
     known: BTreeSet<IpAddr>,
     mtu: u32,
-    /// Our rules as the kernel shows them.
+    /// A snapshot of our rules, for detecting changes; `None` if they must be written.
     written: Option<(Vec<Chain>, Vec<Rule>)>,
 }
 
-impl NodePlace {
-    /// The network that it is on.
+impl IngressEndpoint {
+    /// Returns the ingress network that the node is attached to.
     pub fn network(&self) -> Option<&NetworkId> {
         self.network.as_ref()
     }
 
-    /// Takes link and rules from the host.
+    /// Removes the ingress interface, its routing rules and its nftables rules from the host.
     pub fn remove(host: &Host) -> Result<(), NetworkError> {
         for family in Family::BOTH {
             remove_rules(host, family).map_err(failed_to("remove the rules of published ports"))?;
         }
-        for policy in policies(Family::V6) {
+        for policy in routing_rules(Family::V6) {
             // The kernel may have no IPv6.
-            let _ = host.route.remove_policy(policy);
+            let _ = host.route.remove_routing_rule(policy);
         }
-        let policies = policies(Family::V4).into_iter();
-        let removed = policies.map(|policy| host.route.remove_policy(policy));
+        let routing_rules = routing_rules(Family::V4).into_iter();
+        let removed = routing_rules.map(|policy| host.route.remove_routing_rule(policy));
         removed
             .chain([host.route.remove_link(LINK)])
             .collect::<io::Result<()>>()
-            .map_err(failed_to("take this node off the ingress network"))
+            .map_err(failed_to("detach this node from the ingress network"))
     }
 
-    /// What an earlier process has left is this network's.
+    /// Records that the interface left by a previous process belongs to `network`.
     pub fn adopt(&mut self, network: NetworkId) {
         self.network = Some(network);
     }
 
-    /// Ports that are not open here because another program has them: a sentence each.
+    /// Returns one message for each published port that another process uses.
     pub fn problems(&self) -> Vec<String> {
         let names = self.plan.as_ref().map(|plan| &plan.names);
         let of = |port: &Port| {
@@ -96,7 +98,7 @@ impl NodePlace {
                 _ => "tcp",
             };
             format!(
-                "port {}/{protocol} of service {} is not open on this node: {program} has it",
+                "port {}/{protocol} of service {} is not open on this node: in use by {program}",
                 port.number,
                 of(port)
             )
@@ -104,7 +106,7 @@ impl NodePlace {
         self.taken.iter().map(sentence).collect()
     }
 
-    /// Takes the ports of the plan, and lets go of the others. The rules are to be written anew if that changes any.
+    /// Reserves the plan's ports and releases the others. Any change marks the rules as outdated.
     fn take_ports(&mut self, host: &Host) -> Result<(), NetworkError> {
         let wanted = self.plan.as_ref().map(|plan| plan.ports.keys().copied());
         let wanted: BTreeSet<Port> = wanted.into_iter().flatten().collect();
@@ -115,7 +117,7 @@ impl NodePlace {
             if let Some(Some(_)) = self.held.get(&port) {
                 continue;
             }
-            match hold(host, port.protocol, port.number, port.at) {
+            match reserve(host, port.protocol, port.number, port.at) {
                 Ok((holder, _)) => drop(self.held.insert(port, holder)),
                 Err(error) if error.raw_os_error() == Some(libc::EADDRINUSE) => {
                     self.held.remove(&port);
@@ -124,11 +126,11 @@ impl NodePlace {
                     let program = program.unwrap_or_else(|| "another program".to_owned());
                     self.taken.insert(port, program);
                 }
-                // Not an address of this node, now.
+                // This node does not currently have the address.
                 Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => {
                     self.held.remove(&port);
                 }
-                Err(error) => return Err(failed_to("take a published port")(error)),
+                Err(error) => return Err(failed_to("bind a published port")(error)),
             }
         }
         if !before.iter().eq(self.held.keys()) {
@@ -137,9 +139,9 @@ impl NodePlace {
         Ok(())
     }
 
-    /// Says which Ethernet address each task has. If the node had to ask, any container with raw sockets on the network could
-    /// answer for another.
-    fn know_tasks(&mut self, host: &Host, link: u32, tasks: &BTreeSet<IpAddr>) -> io::Result<()> {
+    /// Installs a permanent neighbour entry for each task. With ARP, any container on the network
+    /// that has raw sockets could impersonate another.
+    fn sync_neighbours(&mut self, host: &Host, link: u32, tasks: &BTreeSet<IpAddr>) -> io::Result<()> {
         if self.link != link {
             self.link = link;
             self.known.clear();
@@ -176,25 +178,26 @@ impl NodePlace {
         let written = Family::BOTH
             .into_iter()
             .try_for_each(write)
-            .and_then(|()| look(host));
+            .and_then(|()| read_rules(host));
         self.written = Some(written.map_err(failed_to("write the rules of published ports"))?);
         Ok(())
     }
 
-    /// Puts back rules that others have removed, and takes ports that have become free. True if anything was missing.
-    pub fn mend(&mut self, host: &Host) -> Result<bool, NetworkError> {
+    /// Restores rules that other programs removed, and reserves ports that have become free.
+    /// Returns true if rules were missing.
+    pub fn repair(&mut self, host: &Host) -> Result<bool, NetworkError> {
         let Some(plan) = &self.plan else {
             return Ok(false);
         };
         let link = host.route.link(LINK);
-        let led = link.and_then(|link| match link {
-            Some(link) => lead_to_tasks(host, link.index, plan),
-            // Made anew with the overlay's end.
+        let configured = link.and_then(|link| match link {
+            Some(link) => configure_interface(host, link.index, plan),
+            // `repair_ingress` recreates the whole veth pair.
             None => Ok(()),
         });
-        led.map_err(failed_to("mend the way to published tasks"))?;
+        configured.map_err(failed_to("repair the ingress interface and its routes"))?;
         self.take_ports(host)?;
-        let found = look(host).map_err(failed_to("read the rules of published ports"))?;
+        let found = read_rules(host).map_err(failed_to("read the rules of published ports"))?;
         let missing = self
             .written
             .as_ref()
@@ -207,7 +210,7 @@ impl NodePlace {
 }
 
 fn remove_rules(host: &Host, family: Family) -> io::Result<()> {
-    // Asking is much quicker than a change that changes nothing.
+    // Listing the chains is much faster than committing a no-op batch.
     if !host
         .nft
         .chains()?
@@ -221,7 +224,7 @@ fn remove_rules(host: &Host, family: Family) -> io::Result<()> {
     host.nft.commit(batch)
 }
 
-fn look(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
+fn read_rules(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
     let mut chains = host.nft.chains()?;
     chains.retain(|chain| chain.table == INGRESS_TABLE);
     let mut rules = host.nft.rules(Family::V4.number(), INGRESS_TABLE)?;
@@ -230,81 +233,82 @@ fn look(host: &Host) -> io::Result<(Vec<Chain>, Vec<Rule>)> {
 }
 
 impl Inner {
-    /// Makes the node's place on the ingress network, and its ports, what the newest table says; gone with the table.
+    /// Syncs the node's ingress endpoint and published ports with the network's latest table.
+    /// Removes them if the table is gone.
     pub(in crate::network) fn sync_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
-        let _turn = self.placing.lock();
+        let _guard = self.ingress_lock.lock();
         match self.view(network) {
-            Some(view) => self.sync_place(&view),
-            None => self.leave_place(network),
+            Some(view) => self.sync_ingress_endpoint(&view),
+            None => self.leave_ingress(network),
         }
     }
 
-    fn sync_place(&self, view: &NetworkView) -> Result<(), NetworkError> {
+    fn sync_ingress_endpoint(&self, view: &NetworkView) -> Result<(), NetworkError> {
         let Some(underlay) = *self.underlay.lock() else {
             return Ok(());
         };
         let network = NetworkId::from(&view.network.id);
         let Some(plan) = plan(view, underlay.of(&view.network).addr) else {
-            return self.leave_place(&network);
+            return self.leave_ingress(&network);
         };
-        let earlier = self.place.lock().network().cloned();
+        let earlier = self.ingress.lock().network().cloned();
         if let Some(earlier) = earlier.filter(|earlier| *earlier != network) {
-            self.leave_place(&earlier)?;
+            self.leave_ingress(&earlier)?;
         }
-        self.with_overlay(&network, |overlay| self.place_node(overlay, &network, plan))
+        self.with_overlay(&network, |overlay| self.attach_node(overlay, &network, plan))
     }
 
-    fn place_node(
+    fn attach_node(
         &self,
         overlay: &mut Overlay,
         network: &NetworkId,
         plan: Plan,
     ) -> Result<(), NetworkError> {
         let host = self.host.lock();
-        // With it come forwarding, and the rules that keep it from everybody else.
+        // The gateway bridge also sets up forwarding, and the rules that limit it to containers.
         let pools = &self.gateway_pools();
         let mtu = self.gateway_mtu();
         self.gateway.lock().ensure_bridge(&host, pools, mtu)?;
         if plan.has_ipv6() && !self.ipv6.lock().is_on() {
             self.sync_ipv6(&host, &self.gateway.lock())?;
         }
-        let mut place = self.place.lock();
+        let mut endpoint = self.ingress.lock();
         let mut link = || -> io::Result<()> {
             let netns = host.descriptor()?;
             let own = plan.own.addr();
             let link = overlay.plug(&Owner::Node, (&host.route, netns.as_fd()), LINK, &[own])?;
-            lead_to_tasks(&host, link.index, &plan)?;
-            place.know_tasks(&host, link.index, &plan.tasks)
+            configure_interface(&host, link.index, &plan)?;
+            endpoint.sync_neighbours(&host, link.index, &plan.tasks)
         };
-        link().map_err(failed_to("give this node its place on the ingress network"))?;
-        place.network = Some(network.clone());
+        link().map_err(failed_to("attach this node to the ingress network"))?;
+        endpoint.network = Some(network.clone());
         let mtu = self
             .path_mtu(network)
             .unwrap_or(u32::MAX)
             .min(overlay.mtu());
-        let old_mtu = std::mem::replace(&mut place.mtu, mtu);
-        let old = place.plan.replace(plan);
-        if old != place.plan || old_mtu != mtu {
-            // Until the kernel has them.
-            place.written = None;
+        let old_mtu = std::mem::replace(&mut endpoint.mtu, mtu);
+        let old = endpoint.plan.replace(plan);
+        if old != endpoint.plan || old_mtu != mtu {
+            // Mark the rules as outdated until they are written.
+            endpoint.written = None;
         }
-        place.take_ports(&host)?;
-        if place.written.is_none() {
-            place.write(&host)?;
+        endpoint.take_ports(&host)?;
+        if endpoint.written.is_none() {
+            endpoint.write(&host)?;
         }
-        forget_flows(&host, old.as_ref(), place.plan.as_ref())
+        delete_stale_flows(&host, old.as_ref(), endpoint.plan.as_ref())
     }
 
-    /// Gives the node its place if that was not possible before, or if another program has removed it. True if it was
-    /// removed.
-    pub(in crate::network) fn mend_place(&self) -> Result<bool, NetworkError> {
+    /// Attaches the node to the ingress network if an earlier attempt failed or another program
+    /// removed the interface. Returns true in the latter case.
+    pub(in crate::network) fn repair_ingress(&self) -> Result<bool, NetworkError> {
         let views = self.views.lock().values().cloned().collect::<Vec<_>>();
         let Some(view) = views.into_iter().find(|view| is_ingress(view)) else {
             return Ok(false);
         };
-        let had = self.place.lock().network().is_some();
+        let had = self.ingress.lock().network().is_some();
         let link = self.host.lock().route.link(LINK);
-        let there = link.map_err(failed_to("look for the link to published tasks"))?;
+        let there = link.map_err(failed_to("look up the ingress interface"))?;
         if had && there.is_some() {
             return Ok(false);
         }
@@ -312,31 +316,32 @@ impl Inner {
             .map(|()| had)
     }
 
-    /// Takes the node off the ingress network. Already gone is success.
-    pub(in crate::network) fn leave_place(&self, network: &NetworkId) -> Result<(), NetworkError> {
-        if self.place.lock().network() != Some(network) {
+    /// Detaches the node from the ingress network. Succeeds if it is not attached.
+    pub(in crate::network) fn leave_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
+        if self.ingress.lock().network() != Some(network) {
             return Ok(());
         }
-        // Or the keeper would put it back.
-        self.place.lock().plan = None;
-        NodePlace::remove(&self.host.lock())?;
+        // Clear the plan first, or the repair loop would restore the rules.
+        self.ingress.lock().plan = None;
+        IngressEndpoint::remove(&self.host.lock())?;
         self.detach_network(&Owner::Node, network)?;
-        *self.place.lock() = NodePlace::default();
+        *self.ingress.lock() = IngressEndpoint::default();
         Ok(())
     }
 }
 
-/// Addresses, settings and routes of the node's link. What is there already stays, and nobody is told of a change.
-fn lead_to_tasks(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
+/// Sets the addresses, sysctls and routes of the node's ingress interface. Leaves correct values
+/// untouched, so that it triggers no netlink notification.
+fn configure_interface(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
     host.run(|| {
         if plan.has_ipv6() {
             netns::allow_ipv6(LINK)?;
         }
         let settings = [
             ("ipv4", "forwarding", "1"),
-            // A published port also answers at 127.0.0.1.
+            // Makes published ports reachable at 127.0.0.1.
             ("ipv4", "route_localnet", "1"),
-            // Who checks where answers come from must look where they belong.
+            // The reverse path filter must use the packet mark to find the ingress routing table.
             ("ipv4", "src_valid_mark", "1"),
             (
                 "ipv6",
@@ -360,14 +365,14 @@ fn lead_to_tasks(host: &Host, link: u32, plan: &Plan) -> io::Result<()> {
         let own = own(plan, family);
         host.route.add_address(link, IpNet::from(own.addr()))?;
         host.route.set_route_in(TABLE, link, own.trunc())?;
-        policies(family)
+        routing_rules(family)
             .into_iter()
-            .try_for_each(|policy| host.route.add_policy(policy))?;
+            .try_for_each(|policy| host.route.add_routing_rule(policy))?;
     }
     Ok(())
 }
 
-/// The node's address of that family.
+/// Returns the node's ingress address in `family`.
 fn own(plan: &Plan, family: Family) -> IpNet {
     match family {
         Family::V4 => plan.own,
@@ -375,28 +380,29 @@ fn own(plan: &Plan, family: Family) -> IpNet {
     }
 }
 
-/// Packets for tasks go by a table of their own; answers, which have come in by the link, by the host's, whomever they
-/// are for.
-fn policies(family: Family) -> [Policy<'static>; 2] {
-    let all = Policy {
+/// Returns the policy routing rules: marked packets for tasks use [`TABLE`], and responses from the
+/// ingress interface always use the main table.
+fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
+    let all = RoutingRule {
         family,
         priority: u32::from(TABLE) - 1,
         table: libc::RT_TABLE_MAIN,
         arrives_by: Some(LINK),
         marked: None,
     };
-    let marked = Policy {
+    let marked = RoutingRule {
         family,
         priority: TABLE.into(),
         table: TABLE,
         arrives_by: None,
-        marked: Some(IpAddr::V4(TO_TASKS).into()),
+        marked: Some(IpAddr::V4(INGRESS_MARK).into()),
     };
     [all, marked]
 }
 
-/// Datagrams go on to a task for as long as they come; connections to one that is gone would hang.
-fn forget_flows(host: &Host, old: Option<&Plan>, new: Option<&Plan>) -> Result<(), NetworkError> {
+/// Deletes stale conntrack entries. Otherwise a UDP flow would stick to a withdrawn task, and
+/// connections to a removed task would hang.
+fn delete_stale_flows(host: &Host, old: Option<&Plan>, new: Option<&Plan>) -> Result<(), NetworkError> {
     let Some(new) = new else { return Ok(()) };
     let served = |plan: &Plan| -> BTreeSet<u16> {
         let ports = plan
@@ -408,12 +414,12 @@ fn forget_flows(host: &Host, old: Option<&Plan>, new: Option<&Plan>) -> Result<(
     let before = old.map(served).unwrap_or_default();
     let opened = served(new).difference(&before).copied().collect();
     host.nft
-        .forget_datagrams(&opened)
-        .map_err(failed_to("forget the flows of published ports"))?;
+        .delete_udp_flows(&opened)
+        .map_err(failed_to("delete the conntrack entries of published ports"))?;
     let Some(old) = old else { return Ok(()) };
     let serving = |plan: &Plan| -> BTreeSet<IpAddr> {
         let backends = plan.ports.values().flatten();
-        backends.map(|(place, _)| *place).collect()
+        backends.map(|(addr, _)| *addr).collect()
     };
     let (before, after) = (serving(old), serving(new));
     let withdrawn: BTreeSet<&IpAddr> = before.difference(&after).collect();
@@ -422,11 +428,11 @@ fn forget_flows(host: &Host, old: Option<&Plan>, new: Option<&Plan>) -> Result<(
         return Ok(());
     }
     host.nft
-        .forget_connections(|protocol, _, answers| {
-            gone.contains(&answers)
-                || (i32::from(protocol) != libc::IPPROTO_TCP && withdrawn.contains(&answers))
+        .delete_connections(|protocol, _, reply_source| {
+            gone.contains(&reply_source)
+                || (i32::from(protocol) != libc::IPPROTO_TCP && withdrawn.contains(&reply_source))
         })
-        .map_err(failed_to("forget the flows of published ports"))
+        .map_err(failed_to("delete the conntrack entries of published ports"))
 }
 
 fn key(port: &Port) -> Vec<u8> {
@@ -440,7 +446,7 @@ fn chain_of(port: &Port) -> String {
     format!("port-{}-{}{at}", port.protocol, port.number)
 }
 
-/// All rules of published ports, in place of what is there.
+/// Returns a batch that replaces the node's ingress table.
 fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) -> Batch {
     const ARRIVAL: u32 = 0;
     const INPUT: u32 = 1;
@@ -464,7 +470,7 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
             .iter()
             .filter(|(addr, _)| Family::of(*addr) == family)
             .collect();
-        // Where no task has IPv6, the port's IPv6 side is not ours.
+        // Leave the port's IPv6 side alone if no task has IPv6.
         if !port
             .at
             .map_or(family == Family::V4 || !backends.is_empty(), |at| {
@@ -483,22 +489,22 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
         }
         let chain = chain_of(port);
         batch.add_chain(&chain, None);
-        let places: Vec<Vec<u8>> = backends
+        let targets: Vec<Vec<u8>> = backends
             .iter()
-            .map(|(place, target)| [&octets(*place)[..], &target.to_be_bytes(), &[0, 0]].concat())
+            .map(|(addr, target)| [&octets(*addr)[..], &target.to_be_bytes(), &[0, 0]].concat())
             .collect();
-        let (map, id) = batch.add_numbered_map(address_and_port(family), &places);
+        let (map, id) = batch.add_numbered_map(address_and_port(family), &targets);
         batch.add_rule(&chain, |rule| {
-            rule.next_number(backends.len() as u32)
+            rule.round_robin(backends.len() as u32)
                 .look_up((&map, Some(id)))
-                .mark(TO_TASKS.into())
-                .translate(true);
+                .mark(INGRESS_MARK.into())
+                .dnat(true);
         });
         batch.add_elements(ports, &[(key(port), Value::Jump(chain))]);
     }
     for (chain, number) in [("publish", ARRIVAL), ("publish-local", OUTPUT)] {
         batch.add_chain(chain, hook("nat", number, -100));
-        batch.spare_ipv6_loopback(chain);
+        batch.exempt_ipv6_loopback(chain);
         batch.add_rule(chain, |rule| {
             rule.is_local(true)
                 .load_address_protocol_and_port()
@@ -508,20 +514,21 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
             rule.is_local(true).load_protocol_and_port().jump_by(PORTS);
         });
     }
-    // What follows the first packet. Whoever asks for a task's address itself is not led there.
+    // Mark the later packets of DNATed connections. Packets sent directly to a task's address get
+    // no mark, so they are not routed to it.
     for (chain, kind, number) in [
         ("go-on", "filter", ARRIVAL),
         ("go-on-local", "route", OUTPUT),
     ] {
         batch.add_chain(chain, hook(kind, number, -150));
         batch.add_rule(chain, |rule| {
-            rule.is_from_opener(true)
-                .is_translated()
-                .is_answered_from(own(plan, family).trunc())
-                .mark(TO_TASKS.into());
+            rule.is_original_direction(true)
+                .is_dnat()
+                .reply_source_in(own(plan, family).trunc())
+                .mark(INGRESS_MARK.into());
         });
     }
-    // Tasks answer over the ingress network, and begin nothing.
+    // Tasks may only respond over the ingress network, not open connections.
     batch.add_chain("answers", hook("filter", ARRIVAL, -150));
     batch.add_rule("answers", |rule| {
         rule.arrives_by(LINK, true).is_new().drop();
@@ -530,19 +537,19 @@ fn rules(family: Family, plan: &Plan, mtu: u32, open: impl Fn(&Port) -> bool) ->
         rule.arrives_by(LINK, true).is_invalid().drop();
     });
     batch.add_rule("answers", |rule| {
-        rule.arrives_by(LINK, true).mark(TO_TASKS.into());
+        rule.arrives_by(LINK, true).mark(INGRESS_MARK.into());
     });
-    // Its packets are smaller than those of other links.
+    // Clamp the MSS, because the ingress MTU is smaller than that of other interfaces.
     let segment =
         u16::try_from(mtu.saturating_sub(family.header() + TCP_HEADER)).unwrap_or(u16::MAX);
     batch.add_rule("answers", |rule| {
-        rule.arrives_by(LINK, true).is_syn().limit_segments(segment);
+        rule.arrives_by(LINK, true).is_syn().clamp_mss(segment);
     });
     batch.add_chain("fit", hook("filter", DEPARTURE, -150));
     batch.add_rule("fit", |rule| {
-        rule.leaves_by(LINK, true).is_syn().limit_segments(segment);
+        rule.leaves_by(LINK, true).is_syn().clamp_mss(segment);
     });
-    // A task cannot answer to 127.0.0.1.
+    // Masquerade loopback clients, because a task cannot respond to 127.0.0.1.
     batch.add_chain("leave", hook("nat", DEPARTURE, 100));
     batch.add_rule("leave", |rule| {
         rule.source_in(family.loopback())

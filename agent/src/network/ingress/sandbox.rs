@@ -1,8 +1,9 @@
-//! A published task's side: answers go back by the node that has passed the question on.
+//! The task's side of ingress: returns each response through the node that forwarded the request.
 //!
-//! That node is known by its Ethernet address, whose last four bytes are its address on the ingress network. They are
-//! remembered as the connection's mark. A packet with such a mark leaves by the ingress network, and a small program puts
-//! the mark back into its Ethernet address. So a task needs nothing that grows with the number of nodes.
+//! The last four bytes of a node's MAC address are its ingress IP address. The sandbox saves them
+//! as the connection mark. A response with such a mark is routed to the ingress interface, where an
+//! eBPF program copies the mark into the destination MAC address. So a task needs no per-node
+//! state.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,18 +17,19 @@ use crate::bpf::{self, CLASSIFIER, Register, instruction};
 use crate::network::host::family::{Family, octets};
 use crate::network::host::netns::{self, Netns};
 use crate::network::host::nft::{Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value};
-use crate::network::host::route::{Link, Policy};
+use crate::network::host::route::{Link, RoutingRule};
 use crate::network::overlay::mac_of;
 
-/// Routing table of the answers.
+/// Routing table for responses.
 const TABLE: u8 = 100;
-/// Stands for all nodes: the program writes the real one's Ethernet address.
-const SOMEBODY: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
-const SOMEBODY6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
-/// Ports inside that are published.
+/// A placeholder next hop for all nodes; the eBPF program writes the real node's MAC address.
+const PLACEHOLDER_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
+const PLACEHOLDER_GATEWAY6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
+/// The nftables set of published target ports.
 const TARGETS: &str = "targets";
 
-/// Gives the link an address and the answers their way. `subnet` is the IPv4 one of the ingress network.
+/// Configures the sandbox's ingress interface and the return path for responses. `subnet` is the
+/// IPv4 subnet of the ingress network.
 pub(in crate::network) fn connect(
     sandbox: &Netns,
     link: &Link,
@@ -35,27 +37,27 @@ pub(in crate::network) fn connect(
     subnet: IpNet,
     has_gateway: bool,
 ) -> io::Result<()> {
-    // Callers come from everywhere, whatever the routes say.
+    // Use loose reverse path filtering: clients can have any source address.
     netns::run_in(Some(sandbox.fd()), || {
         netns::sysctl(&format!("ipv4/conf/{LINK}/rp_filter"), "2")
     })?;
     let route = &sandbox.route;
-    let somebody = if addr.is_ipv4() { SOMEBODY } else { SOMEBODY6 };
+    let next_hop = if addr.is_ipv4() { PLACEHOLDER_GATEWAY } else { PLACEHOLDER_GATEWAY6 };
     if addr.is_ipv6() {
         sandbox.allow_ipv6(&["lo", LINK])?;
     }
-    // Alone, or other tasks of the network would be neighbours.
+    // Use a host prefix, so that there is no route to the other tasks on the network.
     route.add_address(link.index, IpNet::from(addr))?;
     route.set_up(link.index)?;
-    route.set_neighbour(link.index, somebody, mac_of(Ipv4Addr::UNSPECIFIED.into()))?;
-    let program = bpf::load(CLASSIFIER, &to_the_marked())?;
+    route.set_neighbour(link.index, next_hop, mac_of(Ipv4Addr::UNSPECIFIED.into()))?;
+    let program = bpf::load(CLASSIFIER, &mac_from_mark_program())?;
     route.filter(link.index, false, program.as_fd())?;
-    route.set_detour(link.index, somebody, Some(TABLE))?;
+    route.add_onlink_default_route(link.index, next_hop, Some(TABLE))?;
     if !has_gateway {
-        // An answer needs a route before it can have a better one.
-        route.set_detour(link.index, somebody, None)?;
+        // A response needs an initial route before its mark can reroute it.
+        route.add_onlink_default_route(link.index, next_hop, None)?;
     }
-    route.add_policy(Policy {
+    route.add_routing_rule(RoutingRule {
         family: Family::of(addr),
         priority: TABLE.into(),
         table: TABLE,
@@ -64,8 +66,9 @@ pub(in crate::network) fn connect(
     })
 }
 
-/// Writes a packet's mark over the last four bytes of the address that it goes to.
-fn to_the_marked() -> Vec<u64> {
+/// Returns an eBPF program that copies the packet mark into the last four bytes of the destination
+/// MAC address.
+fn mac_from_mark_program() -> Vec<u64> {
     const PACKET: Register = 1;
     const MARK_OF_PACKET: i16 = 8;
     const END_OF_STACK: Register = 10;
@@ -74,10 +77,10 @@ fn to_the_marked() -> Vec<u64> {
     vec![
         // r2 = the mark
         instruction(0x61, 2, PACKET, MARK_OF_PACKET, 0),
-        // Without one it is no answer to a caller: what is left of the program is skipped, but for its end.
+        // An unmarked packet is not a response to a client: jump to the exit.
         instruction(0x15, 2, 0, 7, 0),
         instruction(0x63, END_OF_STACK, 2, -4, 0),
-        // r2 = where to: behind the first two bytes; r3 = from where; r4 = how many; r5 = no flags
+        // bpf_skb_store_bytes: r2 = offset 2, r3 = source, r4 = length, r5 = flags
         instruction(0xb7, 2, 0, 0, 2),
         instruction(0xbf, 3, END_OF_STACK, 0, 0),
         instruction(0x07, 3, 0, 0, -4),
@@ -89,8 +92,8 @@ fn to_the_marked() -> Vec<u64> {
     ]
 }
 
-/// The packet rules of a published task. `gateway` is its address on the gateway bridge: what a program that does not
-/// ask for an address answers from.
+/// Returns a batch that replaces a published task's ingress table. `gateway` is the task's address
+/// on the gateway bridge, which is the source address of responses from a wildcard socket.
 pub(in crate::network) fn rules(
     family: Family,
     subnet: IpNet,
@@ -117,16 +120,16 @@ pub(in crate::network) fn rules(
         })
         .collect();
     batch.add_elements(TARGETS, &elements);
-    // Before connections are tracked: one client may come from the same port by way of several nodes.
+    // Set the zone before conntrack runs: a client may use one source port through several nodes.
     batch.add_chain("enter", hook("filter", ARRIVAL, -300));
     batch.add_rule("enter", |rule| {
         rule.arrives_by(LINK, true)
             .load_protocol_and_port()
             .is_in(TARGETS)
-            .part_by_sender()
+            .set_zone_from_source_mac()
             .accept();
     });
-    // News of the way, such as the size of packets that it takes.
+    // Accept ICMP, which path MTU discovery needs.
     batch.add_rule("enter", |rule| {
         rule.arrives_by(LINK, true).protocol(family.icmp()).accept();
     });
@@ -136,20 +139,20 @@ pub(in crate::network) fn rules(
     batch.add_chain("remember", hook("filter", ARRIVAL, -150));
     batch.add_rule("remember", |rule| {
         rule.arrives_by(LINK, true)
-            .is_from_opener(true)
-            .remember_sender();
+            .is_original_direction(true)
+            .set_ct_mark_from_source_mac();
     });
     if let Some(gateway) = gateway {
         batch.add_chain("deliver", hook("nat", ARRIVAL, -100));
         batch.add_rule("deliver", |rule| {
             rule.arrives_by(LINK, true)
                 .load_target(gateway, None)
-                .translate(false);
+                .dnat(false);
         });
     }
     batch.add_chain("answer", hook("route", OUTPUT, -150));
     batch.add_rule("answer", |rule| {
-        rule.is_from_opener(false).take_mark_in(subnet);
+        rule.is_original_direction(false).restore_mark_in(subnet);
     });
     debug_assert_eq!(octets(subnet.addr()).len(), 4);
     batch

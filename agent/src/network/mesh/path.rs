@@ -1,103 +1,105 @@
-//! What probes say about the way to one other node: whether it answers, and how large a packet may be. Pure.
+//! A pure state machine for reachability and path MTU discovery to one other node.
 //!
-//! A path that is well gets one probe of full size in every third round. When that is lost, the next rounds try many sizes at
-//! once and close in on the largest that passes. A limited path is also tried with one byte more, so that its end is noticed.
+//! A healthy path gets one full-size probe every third round. If it is lost, the next rounds send
+//! many sizes at once and converge on the largest that passes. A path with a reduced MTU is also
+//! probed with one more byte, to detect when the limit is lifted.
 
 use std::time::Duration;
 
 use crate::network::host::ping::SMALL;
 
-/// Rounds from one probe of a path that is well to the next.
-const REST: u32 = 3;
-/// Rounds without any answer after which it is broken.
-const SILENT: u32 = 4;
-/// Sizes in one round of a search, and its rounds: together they find any size up to 4096 to the byte.
+/// Rounds between two probes of a healthy path.
+const PROBE_EVERY_ROUNDS: u32 = 3;
+/// Consecutive rounds without a reply after which a path counts as broken.
+const BROKEN_AFTER_ROUNDS: u32 = 4;
+/// Probe sizes per search round. [`ROUNDS`] rounds find any MTU up to 4096 exactly.
 const SIZES: u32 = 16;
 const ROUNDS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Search {
-    /// The largest size that has passed,
+    /// The largest size that has passed.
     best: u32,
-    /// and how far above it the limit may be.
+    /// The width of the range above `best` that contains the MTU.
     span: u32,
     rounds: u32,
 }
 
-/// One path. Sizes are bytes of a container's packet; `full` is the largest that this node's own link takes.
+/// The probe state of one path. Sizes are container packet sizes in bytes; the `full` parameter is
+/// the largest that this node's own interface carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Path {
-    /// The largest that passes; `None` until that is known.
+    /// The path MTU; `None` until it is measured.
     pub mtu: Option<u32>,
-    /// Of the last probe that was answered.
+    /// The round-trip time of the last successful probe.
     pub round_trip: Duration,
-    silent: u32,
-    rest: u32,
+    failed_rounds: u32,
+    idle_rounds: u32,
     search: Option<Search>,
 }
 
 impl Path {
-    /// Nothing has been answered for some rounds.
+    /// Whether the last [`BROKEN_AFTER_ROUNDS`] rounds got no reply.
     pub fn is_broken(&self) -> bool {
-        self.silent >= SILENT
+        self.failed_rounds >= BROKEN_AFTER_ROUNDS
     }
 
-    /// More rounds are needed to say how it is.
-    pub fn is_in_doubt(&self) -> bool {
+    /// Whether the path needs more rounds for a result.
+    pub fn is_undecided(&self) -> bool {
         !self.is_broken() && (self.search.is_some() || self.mtu.is_none())
     }
 
-    /// Somebody wants to know now.
-    pub fn hurry(&mut self) {
-        self.rest = 0;
+    /// Makes the path due in the next round.
+    pub fn probe_now(&mut self) {
+        self.idle_rounds = 0;
     }
 
-    /// The sizes to send in this round.
+    /// Returns the probe sizes for this round.
     pub fn probes(&self, full: u32) -> Vec<u32> {
         let known = self.mtu.unwrap_or(full).min(full);
         match self.search {
             Some(_) if self.is_broken() => vec![SMALL, known],
             Some(Search { best, span, .. }) => {
                 let steps = (0..=SIZES).map(|step| (best + step * span.div_ceil(SIZES)).min(full));
-                // Several times: a path that loses some packets is no narrow one.
+                // Repeat the known MTU, so that packet loss is not mistaken for a lower MTU.
                 steps.chain([known; 3]).collect()
             }
-            None if self.rest > 0 => Vec::new(),
+            None if self.idle_rounds > 0 => Vec::new(),
             None if known < full => vec![known, known + 1],
             None => vec![full],
         }
     }
 
-    /// Ends a round in which this was the largest size that was answered.
+    /// Records the result of a round: the largest size that got a reply.
     pub fn note(&mut self, full: u32, largest: Option<u32>) {
-        if self.search.is_none() && self.rest > 0 {
-            self.rest -= 1;
+        if self.search.is_none() && self.idle_rounds > 0 {
+            self.idle_rounds -= 1;
             return;
         }
-        let anew = |best| Search {
+        let new_search = |best| Search {
             best,
             span: full.saturating_sub(best),
             rounds: 0,
         };
         let was_broken = self.is_broken();
         let Some(largest) = largest else {
-            self.silent = self.silent.saturating_add(1);
-            self.search = Some(anew(SMALL));
+            self.failed_rounds = self.failed_rounds.saturating_add(1);
+            self.search = Some(new_search(SMALL));
             return;
         };
-        self.silent = 0;
+        self.failed_rounds = 0;
         let next = match self.search {
             Some(Search { best, span, rounds }) if !was_broken => Search {
                 best: best.max(largest),
                 span: span.div_ceil(SIZES),
                 rounds: rounds + 1,
             },
-            _ => anew(largest),
+            _ => new_search(largest),
         };
         let is_as_before = self.search.is_none() && self.mtu == Some(largest);
         self.search = Some(next);
         if largest >= full || is_as_before || next.rounds >= ROUNDS {
-            (self.mtu, self.search, self.rest) = (Some(next.best), None, REST - 1);
+            (self.mtu, self.search, self.idle_rounds) = (Some(next.best), None, PROBE_EVERY_ROUNDS - 1);
         }
     }
 }
@@ -122,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_the_path_becomes_is_known_after_six_rounds(
+        fn any_path_change_is_detected_within_six_rounds(
             limits in proptest::collection::vec(prop_oneof![Just(0), Just(1450), SMALL..1450], 1..8)
         ) {
             let mut path = Path::default();
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_well_costs_little_and_a_lost_probe_changes_nothing() {
+    fn a_healthy_path_needs_few_probes_and_tolerates_a_lost_one() {
         let mut path = Path::default();
         assert_eq!(rounds(&mut path, 30, 1450), 10);
         rounds(&mut path, 3, 0);

@@ -1,4 +1,4 @@
-//! The other nodes on this node's networks, as their tables name them. Pure.
+//! Tracks the other nodes that share a network with this node, from the endpoint tables. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,25 +16,26 @@ use crate::network::tunnel::Key;
 pub struct Peer {
     pub id: String,
     pub hostname: String,
-    /// Where VXLAN packets for it are sent.
+    /// The destination address of VXLAN packets for the node.
     pub vtep: IpAddr,
     pub key: Option<Key>,
-    /// Where its WireGuard may be reached.
+    /// The candidate WireGuard endpoints of the node.
     pub endpoints: Vec<SocketAddr>,
 }
 
-/// By mesh address, with whether it has built the network, so that it must answer.
-type Named = BTreeMap<Ipv4Addr, (Peer, bool)>;
+/// A network's peers by mesh address. The flag is set if the peer has built the network and so must
+/// reply to probes.
+type NetworkPeers = BTreeMap<Ipv4Addr, (Peer, bool)>;
 
-/// The nodes of several networks, each once.
+/// The deduplicated peers of several networks.
 #[derive(Debug, Default)]
 pub struct Peers {
-    networks: BTreeMap<NetworkId, Named>,
-    /// By mesh address.
+    networks: BTreeMap<NetworkId, NetworkPeers>,
+    /// All peers and their probe state, by mesh address.
     pub all: BTreeMap<Ipv4Addr, (Peer, Path)>,
 }
 
-fn named(view: &NetworkView, port: u16) -> Named {
+fn named(view: &NetworkView, port: u16) -> NetworkPeers {
     let mut nodes = HashMap::new();
     for row in view.endpoints.values() {
         nodes.entry(&row.node_id).or_insert((row, false)).1 |= row.ready || row.is_node();
@@ -45,13 +46,13 @@ fn named(view: &NetworkView, port: u16) -> Named {
             .ok()
     };
     let peers = nodes.into_values().filter_map(|(row, built)| {
-        let told = row.peer.as_ref()?;
+        let info = row.peer.as_ref()?;
         let peer = Peer {
             id: row.node_id.clone(),
-            hostname: told.hostname.clone(),
+            hostname: info.hostname.clone(),
             vtep: row.vtep.parse().ok()?,
-            key: told.tunnel_key[..].try_into().ok(),
-            endpoints: told.tunnel_endpoints.iter().filter_map(endpoint).collect(),
+            key: info.tunnel_key[..].try_into().ok(),
+            endpoints: info.tunnel_endpoints.iter().filter_map(endpoint).collect(),
         };
         Some((mesh_addr(&row.node_id), (peer, built)))
     });
@@ -59,15 +60,15 @@ fn named(view: &NetworkView, port: u16) -> Named {
 }
 
 impl Peers {
-    /// Takes in a network's table. Returns this node as the table has it.
+    /// Updates the peers from a network's table. Returns this node's own entry in it.
     pub fn set(&mut self, view: &NetworkView, underlay: Underlay) -> Option<Peer> {
         let mut new = named(view, tunnel_port(underlay.port));
         let own = new.remove(&underlay.mesh).map(|(own, _)| own);
         let old = self.networks.entry((&view.network.id).into()).or_default();
         for (addr, (peer, built)) in &mut new {
-            // Nobody answers a node that is not in the table.
+            // Peers do not reply to a node that is missing from the table.
             *built &= own.is_some();
-            // Only news counts: the table of another network may be ahead of this one.
+            // Apply only changes: another network's table may be newer than this one.
             if old.get(addr).is_none_or(|(before, _)| before != peer) {
                 let path = self
                     .all
@@ -82,7 +83,7 @@ impl Peers {
         own
     }
 
-    /// This node is no longer on the network.
+    /// Forgets a network that this node has left.
     pub fn remove(&mut self, network: &NetworkId) {
         self.networks.remove(network);
         self.tidy();
@@ -93,12 +94,12 @@ impl Peers {
             .retain(|addr, _| self.networks.values().any(|named| named.contains_key(addr)));
     }
 
-    /// The networks.
+    /// Returns the registered networks.
     pub fn networks(&self) -> impl Iterator<Item = &NetworkId> {
         self.networks.keys()
     }
 
-    /// The networks that a node has built.
+    /// Returns the registered networks that a peer has built too.
     pub fn shared(&self, addr: Ipv4Addr) -> impl Iterator<Item = &NetworkId> {
         let built = self
             .networks
@@ -107,7 +108,7 @@ impl Peers {
         built.map(|(id, _)| id)
     }
 
-    /// The nodes that must answer.
+    /// Returns the peers that must reply to probes.
     pub fn probed(&self) -> impl Iterator<Item = (Ipv4Addr, &Peer, &Path)> {
         let all = self
             .all
@@ -116,8 +117,8 @@ impl Peers {
         all.filter(|(addr, ..)| self.shared(*addr).next().is_some())
     }
 
-    /// For each network whose paths are all measured: the largest packet that reaches all its nodes; `u32::MAX`
-    /// if no path is narrower than `full`.
+    /// Returns the lowest path MTU of each network whose paths are all measured; `u32::MAX` if no
+    /// path MTU is below `full`.
     pub fn mtus(&self, full: u32) -> impl Iterator<Item = (NetworkId, u32)> {
         self.networks.iter().filter_map(move |(id, named)| {
             let paths = named

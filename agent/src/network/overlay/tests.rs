@@ -58,7 +58,7 @@ proptest! {
 }
 
 #[test]
-fn the_old_row_of_a_moved_address_takes_nothing_with_it() {
+fn removing_the_old_row_of_a_moved_address_changes_nothing() {
     let (old, new) = (endpoint(5, 2, false, true), endpoint(5, 3, true, false));
     let both = Forwarding::plan([&old, &new], here());
     assert_eq!(both, Forwarding::plan([&new, &old], here()));
@@ -66,7 +66,7 @@ fn the_old_row_of_a_moved_address_takes_nothing_with_it() {
 }
 
 #[test]
-fn nor_does_its_other_address_lead_the_moved_one_astray() {
+fn the_old_rows_ipv6_address_does_not_redirect_a_moved_endpoint() {
     let with = |addr6: &str, row| EndpointEntry {
         addr6: addr6.into(),
         ..row
@@ -82,7 +82,7 @@ fn nor_does_its_other_address_lead_the_moved_one_astray() {
 }
 
 #[test]
-fn the_mac_is_made_of_the_address() {
+fn the_mac_is_derived_from_the_ip_address() {
     let mac = |addr: &str| mac_of(addr.parse().unwrap());
     assert_eq!(mac("10.0.1.255"), [0x02, 0x42, 10, 0, 1, 255]);
     assert_ne!(mac("fd00::2"), mac("fd01::2"));
@@ -90,7 +90,7 @@ fn the_mac_is_made_of_the_address() {
 }
 
 #[test]
-fn rows_that_make_no_sense_are_passed_over() {
+fn invalid_rows_are_skipped() {
     let mut bad = endpoint(1, 2, true, false);
     bad.addr = "nonsense".into();
     let mut far = endpoint(2, 2, true, false);

@@ -1,34 +1,35 @@
-//! What a WireGuard device has and is told, whether it is the kernel's or a process.
+//! The state and configuration of a WireGuard device, shared by the kernel and userspace backends.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
 use serde::{Deserialize, Serialize};
 
-/// Its link. Older kernels refuse a name that a link of the host has.
+/// The WireGuard interface name. Older kernels reject a name that a host interface already has.
 pub const LINK: &str = "swarm-tunnel";
 
-/// Of Curve25519.
+/// A Curve25519 key.
 pub type Key = [u8; 32];
 
-/// The public half.
+/// Derives the public key from a private key.
 pub fn public(private: Key) -> Key {
     PublicKey::from(&StaticSecret::from(private)).to_bytes()
 }
 
-/// One other end.
+/// A WireGuard peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remote {
     pub key: Key,
-    /// The one address that is behind it.
+    /// The peer's only allowed IP, its mesh address.
     pub addr: Ipv4Addr,
-    /// Where it is tried, or where it was last heard from.
+    /// The configured endpoint, or the source of the peer's last authenticated packet.
     pub endpoint: Option<SocketAddr>,
-    /// Both ends have heard each other with these keys.
-    pub heard: bool,
+    /// Whether a handshake has completed with the current keys.
+    #[serde(rename = "heard")]
+    pub handshake_done: bool,
 }
 
-/// What a device has.
+/// The current state of a device.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct State {
     pub public: Key,
@@ -36,12 +37,12 @@ pub struct State {
     pub remotes: Vec<Remote>,
 }
 
-/// What it is told, in this order.
+/// A configuration change, applied in field order.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Change {
-    /// Its private key and its UDP port.
+    /// The device's new private key and UDP port.
     pub own: Option<(Key, u16)>,
     pub remove: Vec<Key>,
-    /// A handshake with each begins at once.
+    /// Peers to add. A handshake with each starts immediately.
     pub add: Vec<Remote>,
 }

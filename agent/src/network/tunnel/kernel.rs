@@ -8,18 +8,18 @@ use crate::network::host::family::{Family, address, octets};
 use crate::network::host::netlink::{ACK, DUMP, Request, Socket, attribute, attributes};
 use crate::timing::TUNNEL_KEEPALIVE;
 
-// Headers: command and version.
+// Generic netlink headers: command and version.
 const GET: [u8; 4] = [0, 1, 0, 0];
 const SET: [u8; 4] = [1, 1, 0, 0];
 
-// Of a device.
+// Device attributes.
 const NAME: u16 = 2;
 const PRIVATE_KEY: u16 = 3;
 const PUBLIC_KEY: u16 = 4;
 const PORT: u16 = 6;
 const PEERS: u16 = 8;
 
-// Of a peer.
+// Peer attributes.
 const KEY: u16 = 1;
 const FLAGS: u16 = 3;
 const ENDPOINT: u16 = 4;
@@ -28,12 +28,12 @@ const LAST_HANDSHAKE: u16 = 6;
 const ALLOWED: u16 = 9;
 const REMOVE: u32 = 1;
 
-// Of an allowed address.
+// Allowed IP attributes.
 const FAMILY: u16 = 1;
 const ADDRESS: u16 = 2;
 const PREFIX: u16 = 3;
 
-/// Changes the device in the calling thread's namespace, and returns what it has then.
+/// Applies a change to the device in the calling thread's namespace and returns the new state.
 pub fn exchange(change: &Change) -> io::Result<State> {
     let socket = Socket::open(libc::NETLINK_GENERIC)?;
     let family = family(&socket)?;
@@ -82,7 +82,7 @@ pub fn exchange(change: &Change) -> io::Result<State> {
     Ok(state)
 }
 
-/// The number that this kernel has given to WireGuard's messages.
+/// Resolves WireGuard's generic netlink family ID.
 fn family(socket: &Socket) -> io::Result<u16> {
     let mut request = Request::default();
     request
@@ -109,7 +109,7 @@ fn write_remote(peer: &mut Request, remote: &Remote) {
         &(TUNNEL_KEEPALIVE.as_secs() as u16).to_ne_bytes(),
     );
     if let Some(endpoint) = remote.endpoint {
-        // `sockaddr_in` or `sockaddr_in6`: they differ in their zeros.
+        // `sockaddr_in` and `sockaddr_in6` differ in their zeroed fields.
         let (before, after): (&[u8], &[u8]) = if endpoint.is_ipv4() {
             (&[], &[0; 8])
         } else {
@@ -134,7 +134,7 @@ fn write_remote(peer: &mut Request, remote: &Remote) {
     });
 }
 
-/// `None` for the rest of a peer that a long listing has cut in two.
+/// Parses a peer. Returns `None` for the continuation of a peer that a long dump has split.
 fn parse_remote(peer: &[u8]) -> Option<Remote> {
     let endpoint = |data: &[u8]| {
         let addr = address(data.get(8..24).or(data.get(4..8))?)?;
@@ -150,7 +150,7 @@ fn parse_remote(peer: &[u8]) -> Option<Remote> {
             .and_then(allowed)
             .map_or(Ipv4Addr::UNSPECIFIED, Ipv4Addr::from),
         endpoint: attribute(peer, ENDPOINT).and_then(endpoint),
-        heard: attribute(peer, LAST_HANDSHAKE)?
+        handshake_done: attribute(peer, LAST_HANDSHAKE)?
             .iter()
             .any(|byte| *byte != 0),
     })

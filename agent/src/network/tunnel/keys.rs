@@ -1,7 +1,8 @@
-//! A node's private WireGuard key. It is in a file of the run directory: it outlasts `swarmd`, and no reboot.
+//! Stores and rotates the node's WireGuard key. The key file is in the run directory, so it
+//! survives a restart of `swarmd` but not a reboot.
 //!
-//! A device has one key at a time. So a new one is only announced at first. The node takes it when it comes back in the
-//! managers' table, which all its peers get at the same moment.
+//! A device has only one key at a time, so a new key is first only announced. The node switches to
+//! it when it appears in the managers' endpoint table, which all peers receive at the same time.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -18,7 +19,7 @@ use crate::timing::TUNNEL_KEY_LIFE;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Stored {
-    /// Private and public half.
+    /// The (private, public) key in use.
     used: (Key, Key),
     newest: (Key, Key),
     made: SystemTime,
@@ -85,17 +86,17 @@ impl Keys {
         Ok(())
     }
 
-    /// The newest public key, now and later.
+    /// Subscribes to the newest public key.
     pub fn announced(&self) -> watch::Receiver<Bytes> {
         self.announced.subscribe()
     }
 
-    /// Private and public half of the one in use.
+    /// Returns the (private, public) key in use.
     pub fn used(&self) -> (Key, Key) {
         self.stored.used
     }
 
-    /// A table says that the others know this node by this public key.
+    /// Switches to the announced key if `known`, this node's key in an endpoint table, matches it.
     pub fn confirm(&mut self, known: &[u8]) -> io::Result<()> {
         let Stored { used, newest, .. } = self.stored;
         match used != newest && known == newest.1 {
@@ -107,7 +108,8 @@ impl Keys {
         }
     }
 
-    /// Announces a new key if the one in use is old, or a network asks for a higher generation.
+    /// Announces a new key if the current one has expired or a network requires a higher
+    /// generation.
     pub fn rotate(&mut self, generation: u64, now: SystemTime) -> io::Result<()> {
         let old = self.stored;
         let is_old = now
@@ -124,7 +126,8 @@ impl Keys {
         }
     }
 
-    /// The node leaves its swarm: the next one gets to know another key.
+    /// Replaces the key when the node leaves its swarm, so that the next swarm sees a different
+    /// one.
     pub fn forget(&mut self) -> io::Result<()> {
         self.store(Stored::new())
     }
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_key_is_used_until_the_others_know_the_next_also_over_a_restart() {
+    fn the_old_key_is_used_until_the_new_one_is_confirmed_even_across_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let open = || Keys::open(dir.path().join("keys")).unwrap();
         let (mut keys, now) = (open(), SystemTime::now());

@@ -1,4 +1,4 @@
-//! One rule of nftables: what it asks of a packet, and what it does with it.
+//! A builder for the match and action expressions of one nftables rule.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -9,11 +9,11 @@ use super::super::family::{Family, octets};
 use super::super::netlink::Request;
 use super::{LIST_ELEMENT, UNNAMED_SET, link_name};
 
-/// First register of 16 bytes, and of the 4-byte ones inside it.
+/// The first 16-byte register, which overlaps the first four 4-byte registers.
 const REG: u32 = 1;
 /// The second 4 bytes of `REG`.
 const REG_SECOND: u32 = 9;
-/// The last one of 16 bytes: nothing that is loaded for a lookup reaches it.
+/// The last 16-byte register, which no lookup key overlaps.
 const REG_LAST: u32 = 4;
 
 /// The expressions of one rule, in the order in which the kernel evaluates them.
@@ -43,7 +43,7 @@ impl Rule<'_> {
         self.payload(1, offset, length, REG)
     }
 
-    /// What was loaded is inside this subnet.
+    /// Matches if the loaded address is in `net`.
     fn is_inside(&mut self, net: IpNet) -> &mut Self {
         self.mask(&octets(net.netmask()))
             .compare(0, &octets(net.network()))
@@ -68,7 +68,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Loads what is known of the packet's connection.
+    /// Loads a conntrack field of the packet's connection.
     fn connection(&mut self, key: u32) -> &mut Self {
         self.expression("ct", |e| {
             e.be32(1, REG).be32(2, key);
@@ -90,7 +90,7 @@ impl Rule<'_> {
         })
     }
 
-    /// The protocol above IP.
+    /// Matches the layer 4 protocol.
     pub fn protocol(&mut self, number: u8) -> &mut Self {
         self.meta(16).compare(0, &[number])
     }
@@ -100,27 +100,27 @@ impl Rule<'_> {
         self.load_address(true)
     }
 
-    /// The destination is this address.
+    /// Matches the destination address.
     pub fn destination(&mut self, addr: IpAddr) -> &mut Self {
         self.load_destination().compare(0, &octets(addr))
     }
 
-    /// The destination is inside this subnet.
+    /// Matches a destination address in `net`.
     pub fn destination_in(&mut self, net: IpNet) -> &mut Self {
         self.load_destination().is_inside(net)
     }
 
-    /// The source is inside this subnet.
+    /// Matches a source address in `net`.
     pub fn source_in(&mut self, net: IpNet) -> &mut Self {
         self.load_address(false).is_inside(net)
     }
 
-    /// The source port.
+    /// Matches the source port.
     pub fn source_port(&mut self, port: u16) -> &mut Self {
         self.payload(2, 0, 2, REG).compare(0, &port.to_be_bytes())
     }
 
-    /// The destination port.
+    /// Matches the destination port.
     pub fn destination_port(&mut self, port: u16) -> &mut Self {
         self.payload(2, 2, 2, REG).compare(0, &port.to_be_bytes())
     }
@@ -135,8 +135,8 @@ impl Rule<'_> {
         self.load_destination().and_protocol_and_port(true)
     }
 
-    /// Loads source address, protocol and destination port. `has_port` false: 0 stands for the port.
-    pub fn load_caller(&mut self, has_port: bool) -> &mut Self {
+    /// Loads source address, protocol and destination port. The port is 0 unless `has_port`.
+    pub fn load_client(&mut self, has_port: bool) -> &mut Self {
         self.load_address(false).and_protocol_and_port(has_port)
     }
 
@@ -153,7 +153,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Counts the packet under what was loaded.
+    /// Counts the packet in `set`, under the loaded key.
     pub fn count_in(&mut self, set: &str) -> &mut Self {
         const UPDATE: u32 = 1;
         self.expression("dynset", |e| {
@@ -166,12 +166,12 @@ impl Rule<'_> {
         })
     }
 
-    /// The source is in the set that [`super::Batch::add_addresses`] has made.
+    /// Matches a source address in a set created by [`super::Batch::add_addresses`].
     pub fn source_among(&mut self, set: u32) -> &mut Self {
         self.load_address(false).is_among(set)
     }
 
-    /// The same of the destination.
+    /// Matches a destination address in a set created by [`super::Batch::add_addresses`].
     pub fn destination_among(&mut self, set: u32) -> &mut Self {
         self.load_address(true).is_among(set)
     }
@@ -182,7 +182,7 @@ impl Rule<'_> {
         })
     }
 
-    /// A TCP segment that ends what its sender has written: it has the flag PSH.
+    /// Matches a TCP segment with the PSH flag, which marks the end of a write.
     pub fn is_pushed(&mut self) -> &mut Self {
         const PSH: [u8; 1] = [0x08];
         self.protocol(libc::IPPROTO_TCP as u8)
@@ -205,12 +205,12 @@ impl Rule<'_> {
         self.payload(2, 0, 2, REG)
     }
 
-    /// The destination port is one of these.
+    /// Matches a destination port in the range.
     pub fn destination_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
         self.payload(2, 2, 2, REG).is_between(ports)
     }
 
-    /// The same of the source port.
+    /// Matches a source port in the range.
     pub fn source_ports(&mut self, ports: &RangeInclusive<u16>) -> &mut Self {
         self.payload(2, 0, 2, REG).is_between(ports)
     }
@@ -222,8 +222,8 @@ impl Rule<'_> {
             .compare(AT_MOST, &ports.end().to_be_bytes())
     }
 
-    /// It is an ICMP error about a known connection, or IPv6's search for a neighbour, which is not tracked.
-    pub fn is_incidental(&mut self) -> &mut Self {
+    /// Matches ICMP errors of a known connection, and IPv6 neighbour discovery, which is untracked.
+    pub fn is_related_icmp(&mut self) -> &mut Self {
         const STATE: u32 = 0;
         const RELATED_UNTRACKED: u32 = (1 << 2) | (1 << 6);
         let icmp = self.1.icmp();
@@ -233,7 +233,7 @@ impl Rule<'_> {
             .compare(1, &[0; 4])
     }
 
-    /// It opens a TCP connection, or answers that.
+    /// Matches a TCP SYN or SYN-ACK.
     pub fn is_syn(&mut self) -> &mut Self {
         const SYN: u8 = 2;
         self.protocol(libc::IPPROTO_TCP as u8)
@@ -242,8 +242,8 @@ impl Rule<'_> {
             .compare(1, &[0])
     }
 
-    /// Has the other end send no larger TCP segments than this. Only ever lowers what the packet says.
-    pub fn limit_segments(&mut self, bytes: u16) -> &mut Self {
+    /// Clamps the TCP MSS option to `bytes`. Never raises it.
+    pub fn clamp_mss(&mut self, bytes: u16) -> &mut Self {
         const MAXSEG: u8 = 2;
         const TCP_OPTION: u32 = 1;
         self.expression("immediate", |e| {
@@ -260,18 +260,18 @@ impl Rule<'_> {
         })
     }
 
-    /// A packet from the side that opened the connection, or (`false`) from the other.
-    pub fn is_from_opener(&mut self, yes: bool) -> &mut Self {
+    /// Matches packets in the connection's original direction, or (`false`) its reply direction.
+    pub fn is_original_direction(&mut self, yes: bool) -> &mut Self {
         const DIRECTION: u32 = 1;
         self.connection(DIRECTION).compare(0, &[u8::from(!yes)])
     }
 
-    /// It begins a connection.
+    /// Matches conntrack state `new`.
     pub fn is_new(&mut self) -> &mut Self {
         self.has_state(1 << 3)
     }
 
-    /// It belongs to no connection that is known, and begins none.
+    /// Matches conntrack state `invalid`.
     pub fn is_invalid(&mut self) -> &mut Self {
         self.has_state(1)
     }
@@ -283,8 +283,9 @@ impl Rule<'_> {
             .compare(1, &0u32.to_ne_bytes())
     }
 
-    /// Keeps connections apart that differ only in who passed them on: by the end of that one's Ethernet address.
-    pub fn part_by_sender(&mut self) -> &mut Self {
+    /// Sets the conntrack zone to the last two bytes of the source MAC address. This separates
+    /// connections that differ only in the node that forwarded them.
+    pub fn set_zone_from_source_mac(&mut self) -> &mut Self {
         const ZONE: u32 = 17;
         const ORIGINAL: u8 = 0;
         self.payload(0, 10, 2, REG).expression("ct", |e| {
@@ -292,15 +293,15 @@ impl Rule<'_> {
         })
     }
 
-    /// The connection's mark becomes the last four bytes of the sender's Ethernet address.
-    pub fn remember_sender(&mut self) -> &mut Self {
+    /// Sets the connection mark to the last four bytes of the source MAC address.
+    pub fn set_ct_mark_from_source_mac(&mut self) -> &mut Self {
         const MARK: u32 = 3;
         self.payload(0, 8, 4, REG).expression("ct", |e| {
             e.be32(2, MARK).be32(4, REG);
         })
     }
 
-    /// The packet gets a mark: an address. What an address and a port were loaded to stays.
+    /// Sets the packet mark to the bytes of `mark`. Preserves a loaded address and port.
     pub fn mark(&mut self, mark: IpAddr) -> &mut Self {
         const MARK: u32 = 3;
         self.expression("immediate", |e| {
@@ -313,18 +314,18 @@ impl Rule<'_> {
         })
     }
 
-    /// Its connection is answered from inside this subnet.
-    pub fn is_answered_from(&mut self, net: IpNet) -> &mut Self {
+    /// Matches connections whose reply source address is in `net`.
+    pub fn reply_source_in(&mut self, net: IpNet) -> &mut Self {
         const SOURCE: u32 = 8;
-        const ANSWER: u8 = 1;
+        const REPLY: u8 = 1;
         self.expression("ct", |e| {
-            e.be32(1, REG).be32(2, SOURCE).u8(3, ANSWER);
+            e.be32(1, REG).be32(2, SOURCE).u8(3, REPLY);
         })
         .is_inside(net)
     }
 
-    /// The packet gets its connection's mark, if that is inside this subnet.
-    pub fn take_mark_in(&mut self, net: IpNet) -> &mut Self {
+    /// Copies the connection mark to the packet mark if, read as an address, it is in `net`.
+    pub fn restore_mark_in(&mut self, net: IpNet) -> &mut Self {
         const CONNECTION_MARK: u32 = 3;
         const PACKET_MARK: u32 = 3;
         self.connection(CONNECTION_MARK)
@@ -335,17 +336,17 @@ impl Rule<'_> {
             })
     }
 
-    /// It came in by this link, or (`false`) not by it.
+    /// Matches packets whose input interface is `link`, or (`false`) is not.
     pub fn arrives_by(&mut self, link: &str, yes: bool) -> &mut Self {
         self.meta(6).compare(u32::from(!yes), &link_name(link))
     }
 
-    /// It goes out by this link, or (`false`) not by it.
+    /// Matches packets whose output interface is `link`, or (`false`) is not.
     pub fn leaves_by(&mut self, link: &str, yes: bool) -> &mut Self {
         self.meta(7).compare(u32::from(!yes), &link_name(link))
     }
 
-    /// The destination (or the source) is one of the host's own addresses.
+    /// Matches if the destination (or, with `false`, the source) is a local address.
     pub fn is_local(&mut self, destination: bool) -> &mut Self {
         const ADDRESS_TYPE: u32 = 3;
         self.expression("fib", |e| {
@@ -356,8 +357,8 @@ impl Rule<'_> {
         .compare(0, &u32::from(libc::RTN_LOCAL).to_ne_bytes())
     }
 
-    /// The connection's destination has been translated.
-    pub fn is_translated(&mut self) -> &mut Self {
+    /// Matches DNATed connections.
+    pub fn is_dnat(&mut self) -> &mut Self {
         const STATUS: u32 = 2;
         const DST_NAT: u32 = 1 << 5;
         self.expression("ct", |e| {
@@ -367,8 +368,8 @@ impl Rule<'_> {
         .compare(1, &0u32.to_ne_bytes())
     }
 
-    /// It belongs to no connection that is known, and its destination has not been translated.
-    pub fn is_unasked(&mut self) -> &mut Self {
+    /// Matches packets that are neither established, related nor DNATed.
+    pub fn is_unsolicited(&mut self) -> &mut Self {
         const STATE: u32 = 0;
         const STATUS: u32 = 2;
         const ESTABLISHED_RELATED: u32 = (1 << 1) | (1 << 2);
@@ -383,12 +384,12 @@ impl Rule<'_> {
         self
     }
 
-    /// It came in by a link whose name is in the set.
+    /// Matches packets whose input interface is in `set`.
     pub fn arrives_by_one_of(&mut self, set: &str) -> &mut Self {
         self.meta(6).is_in(set)
     }
 
-    /// A connection being opened whose destination has not been translated.
+    /// Matches new connections that are not DNATed.
     pub fn is_new_and_direct(&mut self) -> &mut Self {
         const STATE: u32 = 0;
         const STATUS: u32 = 2;
@@ -404,14 +405,14 @@ impl Rule<'_> {
         self
     }
 
-    /// What was loaded is in the set.
+    /// Matches if the loaded key is in `set`.
     pub fn is_in(&mut self, set: &str) -> &mut Self {
         self.expression("lookup", |e| {
             e.text(1, set).be32(2, REG);
         })
     }
 
-    /// What was loaded becomes what the map says; not in the map: the rule ends.
+    /// Replaces the loaded key with its value in `map`. The rule ends if the key is missing.
     pub fn look_up(&mut self, map: (&str, Option<u32>)) -> &mut Self {
         self.expression("lookup", |e| {
             e.text(1, map.0).be32(2, REG).be32(3, REG);
@@ -421,21 +422,21 @@ impl Rule<'_> {
         })
     }
 
-    /// Continues in the chain that the map names for what was loaded.
+    /// Jumps to the chain that a verdict map holds for the loaded key.
     pub fn jump_by(&mut self, map: &str) -> &mut Self {
         self.expression("lookup", |e| {
             e.text(1, map).be32(2, REG).be32(3, 0);
         })
     }
 
-    /// Loads 0, 1, 2 … below `count`, one after the other.
-    pub fn next_number(&mut self, count: u32) -> &mut Self {
+    /// Loads a round-robin counter modulo `count`.
+    pub fn round_robin(&mut self, count: u32) -> &mut Self {
         self.expression("numgen", |e| {
             e.be32(1, REG).be32(2, count).be32(3, 0).be32(4, 0);
         })
     }
 
-    /// Loads an address, and a port after it.
+    /// Loads an address and an optional port as the DNAT target.
     pub fn load_target(&mut self, addr: IpAddr, port: Option<u16>) -> &mut Self {
         let after = self.1.after_address();
         let mut load = |register: u32, value: &[u8]| {
@@ -452,8 +453,8 @@ impl Rule<'_> {
         self
     }
 
-    /// Translates the destination to what was loaded: the address, and the port if `port`.
-    pub fn translate(&mut self, port: bool) -> &mut Self {
+    /// DNATs to the loaded address, and to the loaded port if `port` is true.
+    pub fn dnat(&mut self, port: bool) -> &mut Self {
         const DNAT: u32 = 1;
         let family = self.1;
         self.expression("nat", |e| {
@@ -465,7 +466,7 @@ impl Rule<'_> {
         })
     }
 
-    /// Translates the source to the address of the link it leaves by.
+    /// SNATs to the address of the output interface.
     pub fn masquerade(&mut self) -> &mut Self {
         self.expression("masq", |_| {})
     }
@@ -475,7 +476,7 @@ impl Rule<'_> {
         self.verdict(libc::NF_DROP)
     }
 
-    /// The packet has passed this chain.
+    /// Accepts the packet in this chain.
     pub fn accept(&mut self) -> &mut Self {
         self.verdict(libc::NF_ACCEPT)
     }
@@ -490,14 +491,14 @@ impl Rule<'_> {
         })
     }
 
-    /// Answers with a TCP reset.
+    /// Rejects the packet with a TCP reset.
     pub fn reset(&mut self) -> &mut Self {
         self.expression("reject", |e| {
             e.be32(1, 1);
         })
     }
 
-    /// Answers that the port cannot be reached.
+    /// Rejects the packet with ICMP "port unreachable".
     pub fn reject(&mut self) -> &mut Self {
         let code = self.1.port_unreachable();
         self.expression("reject", |e| {

@@ -1,4 +1,4 @@
-//! Links that stand on this namespace and are used in another one.
+//! WireGuard and macvlan devices, which are created from one namespace for use in another.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -7,7 +7,8 @@ use super::super::netlink::{ACK, CREATE, EXCL};
 use super::{IFLA_INFO_DATA, IFLA_INFO_KIND, Route, VethEnd, link_header, write_end};
 
 impl Route {
-    /// Makes a WireGuard device in `netns`; its UDP socket is in this namespace. `EOPNOTSUPP`: the kernel has none.
+    /// Creates a WireGuard device in `netns` whose UDP socket is in this namespace. Fails with
+    /// `EOPNOTSUPP` if the kernel has no WireGuard.
     pub fn add_wireguard(&self, name: &str, netns: BorrowedFd<'_>) -> io::Result<()> {
         self.call(|request| {
             request
@@ -24,7 +25,7 @@ impl Route {
         })
     }
 
-    /// Gives a link that is down another name.
+    /// Renames an interface, which must be down.
     pub fn rename(&self, index: u32, name: &str) -> io::Result<()> {
         self.call(|request| {
             request
@@ -33,7 +34,7 @@ impl Route {
         })
     }
 
-    /// Makes a link with an Ethernet address of its own on `parent`. Such links of one parent reach each other.
+    /// Creates a macvlan interface on `parent` in bridge mode, so that siblings reach each other.
     pub fn add_macvlan(&self, parent: u32, end: VethEnd<'_>, mtu: u32) -> io::Result<()> {
         const MODE: u16 = 1;
         const BRIDGE: u32 = 4;

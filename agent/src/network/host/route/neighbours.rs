@@ -1,4 +1,4 @@
-//! Which Ethernet address an address has, and behind which port or node that is.
+//! Neighbour (ARP and NDP) entries, and the FDB entries of bridges and VXLAN devices.
 
 use std::io;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ impl Route {
         })
     }
 
-    /// Removes a neighbour. Already gone is success.
+    /// Removes a neighbour. Succeeds if it is already gone.
     pub fn remove_neighbour(&self, index: u32, addr: IpAddr) -> io::Result<()> {
         let family = Family::of(addr).number();
         ignore_gone(self.call(|request| {
@@ -49,7 +49,7 @@ impl Route {
         }))
     }
 
-    /// Adds or replaces the tunnel address behind which a VXLAN device finds a MAC address.
+    /// Adds or replaces the FDB entry of a VXLAN device that maps `mac` to `vtep`.
     pub fn set_forwarding(&self, index: u32, mac: Mac, vtep: IpAddr) -> io::Result<()> {
         self.call(|request| {
             request
@@ -63,7 +63,7 @@ impl Route {
         })
     }
 
-    /// Removes it. Already gone is success.
+    /// Removes an FDB entry of a VXLAN device. Succeeds if it is already gone.
     pub fn remove_forwarding(&self, index: u32, mac: Mac) -> io::Result<()> {
         ignore_gone(self.call(|request| {
             request
@@ -76,8 +76,8 @@ impl Route {
         }))
     }
 
-    /// Tells a bridge, for good, behind which of its ports a MAC address is.
-    pub fn set_station(&self, port: u32, mac: Mac) -> io::Result<()> {
+    /// Adds or replaces the static FDB entry of a bridge that maps `mac` to `port`.
+    pub fn set_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
         self.call(|request| {
             request
                 .message(
@@ -89,8 +89,8 @@ impl Route {
         })
     }
 
-    /// Takes it back, if the bridge has it behind that port. Already gone is success.
-    pub fn remove_station(&self, port: u32, mac: Mac) -> io::Result<()> {
+    /// Removes a bridge's FDB entry for `mac` if it points to `port`. Succeeds if there is none.
+    pub fn remove_bridge_fdb(&self, port: u32, mac: Mac) -> io::Result<()> {
         ignore_gone(self.call(|request| {
             request
                 .message(
@@ -102,12 +102,12 @@ impl Route {
         }))
     }
 
-    /// Permanent neighbours of all links: link, address, MAC.
+    /// Lists the permanent neighbours as (interface index, IP address, MAC address).
     pub fn neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
         self.neighbour_dump(BOTH, parse_neighbour)
     }
 
-    /// Forwarding entries of all VXLAN devices: link, MAC, tunnel address.
+    /// Lists the FDB entries of all VXLAN devices as (interface index, MAC address, VTEP).
     pub fn forwarding(&self) -> io::Result<Vec<(u32, Mac, IpAddr)>> {
         let found = self.neighbour_dump(AF_BRIDGE, parse_neighbour)?;
         Ok(found
@@ -116,15 +116,15 @@ impl Route {
             .collect())
     }
 
-    /// Neighbours that are permanent or were learned: link, address, MAC.
+    /// Lists the permanent and learned neighbours as (interface index, IP address, MAC address).
     pub fn known_neighbours(&self) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
         self.neighbour_dump(BOTH, |payload| {
             parse_neighbour_in(!libc::NUD_NOARP, payload)
         })
     }
 
-    /// What [`Route::set_station`] has told bridges: MAC, port.
-    pub fn stations(&self) -> io::Result<Vec<(Mac, u32)>> {
+    /// Lists the static FDB entries of all bridges as (MAC address, port index).
+    pub fn bridge_fdb(&self) -> io::Result<Vec<(Mac, u32)>> {
         const NDA_MASTER: u16 = 9;
         self.neighbour_dump(AF_BRIDGE, |payload| {
             let (port, body) = neighbour_in(libc::NUD_NOARP, payload)?;
@@ -133,7 +133,7 @@ impl Route {
         })
     }
 
-    /// Answers on a link for an address that is behind this host, or (`false`) no longer.
+    /// Adds or (`false`) removes a proxy neighbour entry for `addr` on an interface.
     pub fn set_proxy(&self, index: u32, addr: IpAddr, on: bool) -> io::Result<()> {
         let (kind, flags) = if on {
             (libc::RTM_NEWNEIGH, ACK | CREATE)

@@ -3,13 +3,13 @@
 use super::super::netns::{self, Netns};
 use super::*;
 
-/// In the real kernel: needs root.
+/// Runs against the real kernel.
 #[test]
 #[ignore = "needs root"]
-fn what_is_written_of_either_family_is_found_again() {
+fn ipv4_and_ipv6_entries_read_back_as_written() {
     let dir = tempfile::tempdir().unwrap();
     let netns = Netns::create(&dir.path().join("netns"), |_| Ok(())).unwrap();
-    // It lasts as long as its sockets.
+    // The open sockets keep the namespace alive.
     netns::remove(netns.path()).unwrap();
     let route = &netns.route;
     route.add_bridge("br0", 1500, None).unwrap();

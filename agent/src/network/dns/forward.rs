@@ -1,7 +1,7 @@
-//! Names that are not ours: asked outside, short ones in the search domains too.
+//! Forwards queries for external names upstream, and tries short names in the search domains.
 //!
-//! Containers look a name up as it is first (`ndots:0`), so that services come before the outside. musl's resolver
-//! then never looks into the search domains, and it is done here for everybody.
+//! Containers use `ndots:0`, so that service names take precedence over external ones. musl then
+//! ignores the search domains, so the server applies them for all clients.
 
 use std::rc::Rc;
 
@@ -10,35 +10,36 @@ use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::answer::{self, TTL};
-use super::upstream::{Question, Server, Upstream};
+use super::upstream::{ClientQuery, Server, Upstream};
 
-/// Search domains that are tried.
+/// Maximum number of search domains that are tried.
 const DOMAINS_MAX: usize = 6;
 
-/// Where a sandbox's questions about other names go.
+/// A sandbox's configuration for resolving external names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outside {
-    /// In order.
+pub struct UpstreamConfig {
+    /// The upstream servers, in order of preference.
     pub servers: Vec<Server>,
-    /// Domains that short names are looked for in.
+    /// The search domains.
     pub search: Vec<String>,
-    /// A name with fewer dots is short.
+    /// Names with fewer dots than this are tried in the search domains.
     pub ndots: usize,
 }
 
-/// The answer's bytes: at most `limit`, if there is one. "Server failure" when nobody answers.
+/// Forwards a query and returns the encoded response, truncated to `limit` bytes. Returns SERVFAIL
+/// if no server responds.
 pub async fn forward(
     upstream: &Rc<Upstream>,
-    question: Question,
-    outside: &Outside,
+    question: ClientQuery,
+    upstream_config: &UpstreamConfig,
     limit: Option<usize>,
 ) -> Option<Vec<u8>> {
     let question = Rc::new(question);
-    let found = upstream.ask(&question, &outside.servers).await;
+    let found = upstream.resolve(&question, &upstream_config.servers).await;
     let unknown = !matches!(found, Some((_, ResponseCode::NoError)));
     if unknown && found.is_some() {
-        for longer in longer_names(&question.query, outside) {
-            if let Some(answer) = in_domain(upstream, &question, outside, longer).await {
+        for longer in longer_names(&question.query, upstream_config) {
+            if let Some(answer) = in_domain(upstream, &question, upstream_config, longer).await {
                 return answer::encode(answer, limit);
             }
         }
@@ -53,17 +54,17 @@ pub async fn forward(
     }
 }
 
-/// The name in each search domain, if it is a short one of a host.
-fn longer_names(query: &Message, outside: &Outside) -> Vec<Name> {
+/// Returns the query's name in each search domain, if it is an A or AAAA query for a short name.
+fn longer_names(query: &Message, upstream_config: &UpstreamConfig) -> Vec<Name> {
     let Some(question) = query.queries.first() else {
         return Vec::new();
     };
     let short = question.name();
     let is_host = matches!(question.query_type(), RecordType::A | RecordType::AAAA);
-    if !is_host || short.is_root() || usize::from(short.num_labels()) > outside.ndots {
+    if !is_host || short.is_root() || usize::from(short.num_labels()) > upstream_config.ndots {
         return Vec::new();
     }
-    let domains = outside.search.iter().take(DOMAINS_MAX);
+    let domains = upstream_config.search.iter().take(DOMAINS_MAX);
     domains
         .filter_map(|domain| {
             let mut domain = Name::from_ascii(domain).ok()?;
@@ -77,27 +78,27 @@ fn longer_names(query: &Message, outside: &Outside) -> Vec<Name> {
 
 async fn in_domain(
     upstream: &Rc<Upstream>,
-    asked: &Question,
-    outside: &Outside,
+    original: &ClientQuery,
+    upstream_config: &UpstreamConfig,
     longer: Name,
 ) -> Option<Message> {
-    let kind = asked.query.queries.first()?.query_type();
-    let mut query = asked.query.clone();
+    let kind = original.query.queries.first()?.query_type();
+    let mut query = original.query.clone();
     query.queries = vec![Query::query(longer.clone(), kind)];
-    let question = Rc::new(Question {
+    let question = Rc::new(ClientQuery {
         packet: query.to_vec().ok()?,
         query,
-        over_tcp: asked.over_tcp,
+        over_tcp: original.over_tcp,
     });
-    let (bytes, code) = upstream.ask(&question, &outside.servers).await?;
+    let (bytes, code) = upstream.resolve(&question, &upstream_config.servers).await?;
     if code != ResponseCode::NoError {
         return None;
     }
-    // It exists, if only with addresses of the other kind.
+    // The name exists, though possibly only in the other address family.
     let found = Message::from_vec(&bytes).ok()?;
-    let mut answer = answer::respond(&asked.query, ResponseCode::NoError);
+    let mut answer = answer::respond(&original.query, ResponseCode::NoError);
     if !found.answers.is_empty() {
-        let short = asked.query.queries.first()?.name().clone();
+        let short = original.query.queries.first()?.name().clone();
         let link = Record::from_rdata(short, TTL, RData::CNAME(CNAME(longer)));
         answer.add_answer(link);
         answer.answers.extend(found.answers);
@@ -112,12 +113,12 @@ mod tests {
     fn longer(name: &str, kind: RecordType, ndots: usize) -> Vec<String> {
         let mut query = Message::query();
         query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
-        let outside = Outside {
+        let upstream_config = UpstreamConfig {
             servers: Vec::new(),
             search: vec!["a.example".into(), "b.example.".into()],
             ndots,
         };
-        let names = longer_names(&query, &outside);
+        let names = longer_names(&query, &upstream_config);
         names.iter().map(ToString::to_string).collect()
     }
 

@@ -1,4 +1,4 @@
-//! Tests of `client.rs`.
+//! Tests of `supervisor.rs`.
 
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 
 #[tokio::test]
-async fn an_answer_that_was_read_to_its_last_byte_is_not_the_end() {
+async fn a_fully_read_reply_is_not_mistaken_for_eof() {
     let (mut ours, mut theirs) = UnixStream::pair().unwrap();
     theirs.write_all(&[0, 0, 0, 1, 1]).await.unwrap();
     ours.read_exact(&mut [0; 4]).await.unwrap();

@@ -1,43 +1,43 @@
-//! Keeps what is ours on the host as it should be, whoever changes it.
+//! Repairs the host's bridges, sysctls and nftables rules after changes by other programs.
 //!
-//! Firewalls are reloaded, links removed, settings reset by programs that know nothing of us. [`Gateway::mend`] compares
-//! the kernel with what is wanted, puts back what is missing, and says what stands in the way. It is
-//! called whenever the kernel tells of a change ([`super::host::watcher`]), and finds nothing to do most times.
+//! Other programs reload firewalls, remove interfaces and reset sysctls. [`Gateway::repair`]
+//! compares the kernel with the desired state, restores what is missing, and reports firewalls that
+//! block container traffic. It runs on every kernel notification and usually finds nothing to do.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 
 use ipnet::IpNet;
 
-use super::bridges::FAMILY;
-use super::gateway::{Gateway, check_bridge, make, port_name, port_settings};
-use super::host::Host;
-use super::host::family::Family;
-use super::host::firewall::{self, Verdict, Way};
-use super::host::legacy;
-use super::host::nft::{Batch, TABLE, Value};
-use super::host::ports::hold;
-use super::host::route::Link;
-use super::host::settings::{OPENED, Written};
-use super::ingress::LINK as INGRESS;
-use super::port::{Binding, PORTS, PORTS_AT};
-use super::{NetworkError, failed_to};
+use crate::network::bridges::FAMILY;
+use super::{Gateway, check_bridge, create_bridge, port_name, port_settings};
+use crate::network::host::Host;
+use crate::network::host::family::Family;
+use crate::network::host::firewall::{self, Verdict, Direction};
+use crate::network::host::iptables_legacy;
+use crate::network::host::nft::{Batch, TABLE, Value};
+use crate::network::host::ports::reserve;
+use crate::network::host::route::Link;
+use crate::network::host::settings::{OPENED, Written};
+use crate::network::ingress::LINK as INGRESS;
+use crate::network::host_port::{Binding, PORTS, PORTS_AT};
+use crate::network::{NetworkError, failed_to};
 use crate::owner::Owner;
 
-/// What one look at the host has found.
+/// The result of one repair pass.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Mended {
-    /// What had to be put back.
+pub struct RepairReport {
+    /// Descriptions of the objects that were restored.
     pub restored: Vec<String>,
-    /// Whose sandboxes have lost their link to a bridge.
+    /// The owners of sandboxes that have lost their veth pair to a bridge.
     pub cut_off: BTreeSet<Owner>,
-    /// What only people can change.
+    /// Problems that need an operator.
     pub problems: Vec<String>,
 }
 
 impl Gateway {
-    /// Settings and rules of the host, in one step in place of what is there.
-    pub(super) fn prepare_host(&mut self, host: &Host) -> Result<(), NetworkError> {
+    /// Enables forwarding and atomically replaces our nftables rules on the host.
+    pub(in crate::network) fn prepare_host(&mut self, host: &Host) -> Result<(), NetworkError> {
         let links = host
             .route
             .links()
@@ -49,10 +49,10 @@ impl Gateway {
         self.write_rules(host)
     }
 
-    /// Keeps tasks from this UDP port.
-    pub(super) fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
-        let is_news = self.vxlan_port.replace(port) != Some(port);
-        if is_news && !self.bridges.is_empty() {
+    /// Sets the VXLAN port, which containers are blocked from using.
+    pub(in crate::network) fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
+        let changed = self.vxlan_port.replace(port) != Some(port);
+        if changed && !self.bridges.is_empty() {
             self.write_rules(host)
         } else {
             Ok(())
@@ -62,39 +62,40 @@ impl Gateway {
     fn write_rules(&mut self, host: &Host) -> Result<(), NetworkError> {
         host.nft
             .commit(self.rules())
-            .map_err(failed_to("write the host's packet rules"))?;
-        self.settings.written = Some(look(host)?);
+            .map_err(failed_to("write the host's nftables rules"))?;
+        self.settings.written = Some(read_rules(host)?);
         Ok(())
     }
 
-    /// Compares the host with what is wanted, and puts back what is missing. `also`: another link of ours that packets cross.
-    pub fn mend(&mut self, host: &Host, also: Option<&str>) -> Result<Mended, NetworkError> {
-        let mut mended = Mended::default();
+    /// Restores missing bridges, ports, sysctls and rules. `also` names an extra interface that
+    /// other programs' firewalls must let through.
+    pub fn repair(&mut self, host: &Host, also: Option<&str>) -> Result<RepairReport, NetworkError> {
+        let mut report = RepairReport::default();
         if self.bridges.is_empty() {
-            return Ok(mended);
+            return Ok(report);
         }
-        let links = self.mend_bridges(host, &mut mended)?;
-        self.mend_ports(host, &links, &mut mended)?;
+        let links = self.repair_bridges(host, &mut report)?;
+        self.repair_ports(host, &links, &mut report)?;
         let mut ours = self.links();
         let reopened = self
             .settings
             .open(host, &links, &ours)
             .map_err(failed_to("turn on forwarding"))?;
-        let found = look(host)?;
+        let found = read_rules(host)?;
         let complete = self.settings.written.as_ref().is_some_and(|written| {
             (&written.chains, &written.rules, &written.opened)
                 == (&found.chains, &found.rules, &found.opened)
         }) && found.ports == self.published();
         if !complete {
-            mended.restored.push("the packet rules".to_owned());
+            report.restored.push("the nftables rules".to_owned());
         }
         if !complete || reopened {
             self.write_rules(host)?;
         }
         self.take_ports(host);
         ours.extend(also.map(str::to_owned));
-        mended.problems = clear_the_way(host, FAMILY, &ours, &mut mended.restored)?;
-        Ok(mended)
+        report.problems = open_firewall(host, FAMILY, &ours, &mut report.restored)?;
+        Ok(report)
     }
 
     fn published(&self) -> BTreeSet<(Vec<u8>, Vec<u8>)> {
@@ -108,11 +109,12 @@ impl Gateway {
             .collect()
     }
 
-    /// The bridges themselves: there, up, with address and route. Returns all links of the host.
-    fn mend_bridges(
+    /// Restores each bridge's interface, up state, address and route. Returns the host's
+    /// interfaces.
+    fn repair_bridges(
         &mut self,
         host: &Host,
-        mended: &mut Mended,
+        report: &mut RepairReport,
     ) -> Result<Vec<Link>, NetworkError> {
         let list = || {
             let links = host.route.links();
@@ -123,30 +125,30 @@ impl Gateway {
         for bridge in self.bridges.values_mut() {
             let name = &bridge.plan.link;
             if missing(&links, name) {
-                let step = format!("put back the bridge {name}");
-                make(host, &bridge.plan).map_err(failed_to(step))?;
+                let step = format!("restore the bridge {name}");
+                create_bridge(host, &bridge.plan).map_err(failed_to(step))?;
                 links = list()?;
-                mended.restored.push(name.clone());
+                report.restored.push(name.clone());
             }
         }
         let addresses = host.route.addresses();
         let addresses = addresses.map_err(failed_to("list the host's addresses"))?;
         for bridge in self.bridges.values_mut() {
             let name = &bridge.plan.link;
-            let step = || failed_to(format!("put back the bridge {name}"));
+            let step = || failed_to(format!("restore the bridge {name}"));
             let found = links.iter().find(|link| link.name == *name);
             check_bridge(&bridge.plan, found)?;
             let Some(link) = found else { continue };
             bridge.index = link.index;
             if !link.up {
                 host.route.set_up(link.index).map_err(step())?;
-                mended.restored.push(format!("{name} was down"));
+                report.restored.push(format!("{name} was down"));
             }
             let addr = IpNet::V4(bridge.plan.addr);
             if !addresses.contains(&(bridge.index, addr)) {
                 let added = host.route.add_address(bridge.index, addr);
                 added.map_err(step())?;
-                mended.restored.push(format!("the address of {name}"));
+                report.restored.push(format!("the address of {name}"));
             }
         }
         let routes = host.route.routes();
@@ -155,41 +157,41 @@ impl Gateway {
             let subnet = IpNet::V4(bridge.plan.addr.trunc());
             if !routes.contains(&(bridge.index, subnet)) {
                 let added = host.route.set_route(bridge.index, subnet, None);
-                let step = format!("put back the route to {subnet}");
+                let step = format!("restore the route to {subnet}");
                 added.map_err(failed_to(step))?;
-                mended.restored.push(format!("the route to {subnet}"));
+                report.restored.push(format!("the route to {subnet}"));
             }
         }
         Ok(links)
     }
 
-    /// The links of the sandboxes, as ports of their bridges.
-    fn mend_ports(
+    /// Reattaches the sandboxes' veth interfaces to their bridges, and restores their port flags.
+    fn repair_ports(
         &self,
         host: &Host,
         links: &[Link],
-        mended: &mut Mended,
+        report: &mut RepairReport,
     ) -> Result<(), NetworkError> {
         let by_name: HashMap<&str, &Link> = links
             .iter()
             .map(|link| (link.name.as_str(), link))
             .collect();
         for (id, bridge) in &self.bridges {
-            let (isolated, hairpin) = port_settings(host, bridge.plan.apart)
+            let (isolated, hairpin) = port_settings(host, bridge.plan.icc_disabled)
                 .map_err(failed_to("read the bridge's settings"))?;
             for owner in bridge.leases.keys() {
                 let name = port_name(id, owner);
                 let Some(link) = by_name.get(name.as_str()) else {
-                    mended.cut_off.insert(owner.clone());
+                    report.cut_off.insert(owner.clone());
                     continue;
                 };
-                let step = || failed_to(format!("put back a port of {}", bridge.plan.link));
+                let step = || failed_to(format!("restore a port of {}", bridge.plan.link));
                 let attached = link.master == Some(bridge.index) && link.up;
                 if !attached {
                     host.route
                         .enslave(link.index, bridge.index)
                         .map_err(step())?;
-                    mended
+                    report
                         .restored
                         .push(format!("{name} in {}", bridge.plan.link));
                 }
@@ -203,18 +205,18 @@ impl Gateway {
         Ok(())
     }
 
-    /// Ports that could only be had without a socket so far.
+    /// Retries binding the published ports that have no reserving socket yet.
     fn take_ports(&mut self, host: &Host) {
         let without = self.bindings.values_mut().flatten();
         for binding in without.filter(|binding| binding.holder.is_none()) {
-            if let Ok((holder, _)) = hold(host, binding.protocol, binding.host_port, binding.at) {
+            if let Ok((holder, _)) = reserve(host, binding.protocol, binding.host_port, binding.at) {
                 binding.holder = holder;
             }
         }
     }
 }
 
-fn look(host: &Host) -> Result<Written, NetworkError> {
+fn read_rules(host: &Host) -> Result<Written, NetworkError> {
     let read = || -> io::Result<Written> {
         let elements = |set| host.nft.elements(FAMILY, set);
         let mut chains = host.nft.chains()?;
@@ -227,25 +229,26 @@ fn look(host: &Host) -> Result<Written, NetworkError> {
             opened: elements(OPENED)?.into_iter().collect(),
         })
     };
-    read().map_err(failed_to("read the host's packet rules"))
+    read().map_err(failed_to("read the host's nftables rules"))
 }
 
-/// Sees to the packet rules of other programs; returns what only people can change.
-pub(super) fn clear_the_way(
+/// Adds accept rules for `links` to the iptables `FORWARD` chain if needed. Returns a message for
+/// each other chain that blocks them and needs an operator.
+pub(in crate::network) fn open_firewall(
     host: &Host,
     family: Family,
     links: &[String],
     restored: &mut Vec<String>,
 ) -> Result<Vec<String>, NetworkError> {
-    let failed = || failed_to("look at the packet rules of other programs");
+    let failed = || failed_to("read other programs' firewall rules");
     let mut problems = Vec::new();
     for link in links
         .iter()
         .filter(|link| *link != INGRESS && family == Family::V4)
     {
-        let refused = host.run(|| legacy::forward_refuses(link));
+        let refused = host.run(|| iptables_legacy::forward_chain_blocks(link));
         if refused.map_err(failed())? {
-            problems.push(legacy::explain(link));
+            problems.push(iptables_legacy::explain(link));
         }
     }
     for chain in host.nft.chains().map_err(failed())? {
@@ -257,17 +260,17 @@ pub(super) fn clear_the_way(
         for link in links {
             match firewall::judge(&chain, &rules, link) {
                 Verdict::Clear => {}
-                Verdict::InTheWay => problems.push(firewall::explain(&chain, link)),
-                Verdict::Allow(ways, before) => {
+                Verdict::Blocked => problems.push(firewall::explain(&chain, link)),
+                Verdict::Allow(directions, before) => {
                     let mut batch = Batch::new(family);
-                    for way in ways {
-                        batch.allow_in_iptables(link, way == Way::Out, before);
+                    for direction in directions {
+                        batch.allow_in_iptables(link, direction == Direction::Out, before);
                     }
                     match host.nft.commit(batch) {
                         Ok(()) => restored
-                            .push("the containers' way through iptables' FORWARD".to_owned()),
+                            .push("the accept rules in the iptables FORWARD chain".to_owned()),
                         Err(error) => {
-                            tracing::warn!(%error, "cannot add a rule to iptables' FORWARD");
+                            tracing::warn!(%error, "cannot add a rule to the iptables FORWARD chain");
                             problems.push(firewall::explain(&chain, link));
                         }
                     }

@@ -1,14 +1,14 @@
-//! The name server of the containers.
+//! The embedded DNS server for containers.
 //!
-//! A helper process per node ([`names_main`], this binary run again) holds the sockets, one pair in each
-//! sandbox, and answers from tables that the agent feeds it ([`client`]). It is not in the agent's
-//! session, keeps what it was told, and so goes on answering while the agent is dead, restarts or is upgraded. It
-//! ends by itself once no agent is connected and no sandbox is left.
+//! One helper process per node (`swarmd names`, [`helper_main`]) holds a UDP and a TCP socket in
+//! each sandbox, and answers from the records that the agent sends it ([`client`]). It runs in its
+//! own session and keeps its records, so DNS works while the agent is down, restarting or being
+//! upgraded. It exits when no agent is connected and no sandbox is left.
 
 pub(super) mod answer;
 pub(super) mod client;
 mod forward;
-mod given;
+mod recent_answers;
 mod handover;
 pub mod resolvconf;
 mod server;
@@ -26,7 +26,7 @@ use handover::Inherited;
 struct Args {
     run_dir: PathBuf,
     resolv_conf: PathBuf,
-    /// Descriptors of the sockets of the name server that this one replaces.
+    /// Socket descriptors inherited from the DNS server that this process replaces.
     sockets: Vec<RawFd>,
 }
 
@@ -40,7 +40,7 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
             (Some("--resolv-conf"), Some(value)) => resolv_conf = Some(value),
             (Some("--socket"), Some(value)) => {
                 let number = value.to_str().and_then(|text| text.parse().ok());
-                sockets.push(number.ok_or("names: --socket needs the number of a descriptor")?);
+                sockets.push(number.ok_or("names: --socket requires a file descriptor number")?);
             }
             _ => return Err(format!("names: unexpected argument {flag:?}")),
         }
@@ -51,19 +51,19 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, String> {
             resolv_conf,
             sockets,
         }),
-        _ => Err("names: --run-dir and --resolv-conf are needed; the agent starts this".into()),
+        _ => Err("names: --run-dir and --resolv-conf are required (internal command)".into()),
     }
 }
 
-/// Runs the name server until it is told to end; the whole process is its own.
-/// `args` are those after `names`. Its first connection is standard input, if that is a socket.
+/// Runs the DNS server as the process's main function. `args` are the arguments after `names`.
+/// If standard input is a socket, it is the first agent connection.
 ///
 /// # Errors
-/// A sentence for people, when the arguments are wrong or the socket cannot be opened.
-pub(super) fn names_main(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
+/// Fails if the arguments are invalid or the control socket cannot be opened.
+pub(super) fn helper_main(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
     let args = parse(args)?;
-    // SAFETY: the agent has made them for this process, and nothing else has looked at them yet.
-    let inherited = unsafe { Inherited::take_in(&args.sockets) };
+    // SAFETY: the agent passed these descriptors to this process, and nothing has used them yet.
+    let inherited = unsafe { Inherited::from_raw_fds(&args.sockets) };
     let inherited = inherited.map_err(|error| format!("names: take over sockets: {error}"))?;
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

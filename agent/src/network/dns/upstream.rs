@@ -1,7 +1,7 @@
-//! Asking other name servers.
+//! Queries upstream DNS servers, with failover.
 //!
-//! They are asked in their order. One that stays silent is passed over from then on, and asked aside, now and then,
-//! whether it is back: no container waits for it twice.
+//! Servers are tried in order. An unresponsive server moves to the end and is probed periodically
+//! in the background, so that containers wait for its timeout only once.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -28,16 +28,16 @@ use crate::timing::{
     DNS_ANSWER_MAX, DNS_NEXT_SERVER, DNS_PROBE_INTERVAL, DNS_RESEND, DNS_SOCKET_RETRY,
 };
 
-/// The host's resolv.conf, read again when it changes.
+/// A cache of the host's resolv.conf, reloaded when the file changes.
 #[derive(Debug)]
-pub struct HostFile {
+pub struct ResolvConfCache {
     path: PathBuf,
     seen: Option<(u64, i64, i64, u64)>,
     conf: Rc<ResolvConf>,
 }
 
-impl HostFile {
-    /// That file.
+impl ResolvConfCache {
+    /// Creates a cache for the file at `path`.
     pub fn new(path: PathBuf) -> Self {
         Self {
             path,
@@ -46,7 +46,7 @@ impl HostFile {
         }
     }
 
-    /// What it says now. While it is being replaced: what it said before.
+    /// Returns the current settings, or the previous ones while the file is unreadable.
     pub fn get(&mut self) -> Rc<ResolvConf> {
         let now = fs::metadata(&self.path)
             .map(|meta| (meta.ino(), meta.mtime(), meta.mtime_nsec(), meta.len()))
@@ -61,84 +61,85 @@ impl HostFile {
     }
 }
 
-/// A name server, and from where it is asked.
+/// An upstream DNS server and the namespace that it is queried from.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Server {
-    /// Its address.
+    /// The server's address.
     pub addr: SocketAddr,
     /// The namespace file; `None` = the host.
     pub from: Option<Arc<Path>>,
 }
 
-/// A question as it came and as it was read.
+/// A client's DNS query, raw and parsed.
 #[derive(Clone, Debug)]
-pub struct Question {
-    /// The asker's packet.
+pub struct ClientQuery {
+    /// The packet as received.
     pub packet: Vec<u8>,
-    /// The same, read.
+    /// The parsed packet.
     pub query: Message,
-    /// It came over TCP, so its answer may be long.
+    /// Whether the query arrived over TCP, which allows a long response.
     pub over_tcp: bool,
 }
 
-/// The answer's bytes, with the asker's number.
+/// An encoded response with the client's query ID, and its response code.
 pub type Answer = (Vec<u8>, ResponseCode);
 
-/// Asks, and remembers who was silent.
+/// The upstream client, which tracks unresponsive servers.
 #[derive(Debug, Default)]
 pub struct Upstream {
-    /// Since when, or when they were last asked whether they are back.
-    silent: RefCell<HashMap<Server, Instant>>,
+    /// Unresponsive servers, with the time of their last probe.
+    unresponsive: RefCell<HashMap<Server, Instant>>,
 }
 
 impl Upstream {
-    /// Asks the servers until one knows the answer. `None`: nobody answered.
-    pub async fn ask(
+    /// Queries the servers until one returns neither SERVFAIL nor REFUSED, and falls back to such
+    /// an error response. Returns `None` if no server responds.
+    pub async fn resolve(
         self: &Rc<Self>,
-        question: &Rc<Question>,
+        question: &Rc<ClientQuery>,
         servers: &[Server],
     ) -> Option<Answer> {
         let order = self.order(question, servers);
         let mut rest = order.iter();
-        let mut asked = FuturesUnordered::new();
+        let mut pending = FuturesUnordered::new();
         let mut refused = None;
         loop {
             let newest = rest.next();
             if let Some(server) = newest {
-                asked.push(async move { (server, attempt(question, server).await) });
+                pending.push(async move { (server, attempt(question, server).await) });
             }
             let more = rest.len() > 0;
             tokio::select! {
                 biased;
-                answered = asked.next() => match answered {
+                answered = pending.next() => match answered {
                     Some((server, Ok((answer, code)))) => {
-                        self.silent.borrow_mut().remove(server);
+                        self.unresponsive.borrow_mut().remove(server);
                         if !matches!(code, ResponseCode::ServFail | ResponseCode::Refused) {
                             return Some((answer, code));
                         }
                         refused = Some((answer, code));
                     }
                     Some((server, Err(error))) => {
-                        tracing::debug!(?server, %error, "name server");
-                        self.pass_over(question, server, servers.len());
+                        tracing::debug!(?server, %error, "upstream DNS query failed");
+                        self.mark_unresponsive(question, server, servers.len());
                     }
                     None => return refused,
                 },
                 () = sleep(DNS_NEXT_SERVER), if more => {
                     if let Some(server) = newest {
-                        self.pass_over(question, server, servers.len());
+                        self.mark_unresponsive(question, server, servers.len());
                     }
                 }
             }
         }
     }
 
-    /// Those that were silent come last.
-    fn order(self: &Rc<Self>, question: &Rc<Question>, servers: &[Server]) -> Vec<Server> {
-        let is_silent = |server: &Server| self.silent.borrow().contains_key(server);
-        let (last, first): (Vec<Server>, _) = servers.iter().cloned().partition(is_silent);
+    /// Returns the servers with the unresponsive ones last, and starts the probes that are due.
+    fn order(self: &Rc<Self>, question: &Rc<ClientQuery>, servers: &[Server]) -> Vec<Server> {
+        let is_unresponsive = |server: &Server| self.unresponsive.borrow().contains_key(server);
+        let (last, first): (Vec<Server>, _) = servers.iter().cloned().partition(is_unresponsive);
         for server in &last {
-            let since = self.silent.borrow().get(server).map(Instant::elapsed);
+            let since = self.unresponsive.borrow().get(server).map(Instant::elapsed);
             if since.is_some_and(|since| since > DNS_PROBE_INTERVAL) {
                 self.probe(question, server);
             }
@@ -146,59 +147,59 @@ impl Upstream {
         [first, last].concat()
     }
 
-    fn pass_over(self: &Rc<Self>, question: &Rc<Question>, server: &Server, of: usize) {
-        if of > 1 && !self.silent.borrow().contains_key(server) {
-            tracing::warn!(server = %server.addr, "a name server is silent, others are asked");
+    fn mark_unresponsive(self: &Rc<Self>, question: &Rc<ClientQuery>, server: &Server, of: usize) {
+        if of > 1 && !self.unresponsive.borrow().contains_key(server) {
+            tracing::warn!(server = %server.addr, "upstream DNS server is unresponsive; using others");
             self.probe(question, server);
         }
     }
 
-    /// Asks a silent server aside. Any answer takes it back into its place.
-    fn probe(self: &Rc<Self>, question: &Rc<Question>, server: &Server) {
-        self.silent
+    /// Probes an unresponsive server in the background. Any response restores its position.
+    fn probe(self: &Rc<Self>, question: &Rc<ClientQuery>, server: &Server) {
+        self.unresponsive
             .borrow_mut()
             .insert(server.clone(), Instant::now());
         let (this, question, server) = (Rc::clone(self), Rc::clone(question), server.clone());
         tokio::task::spawn_local(async move {
             if attempt(&question, &server).await.is_ok() {
-                this.silent.borrow_mut().remove(&server);
+                this.unresponsive.borrow_mut().remove(&server);
             }
         });
     }
 
-    /// Forgets what is known of servers that were asked from that namespace.
+    /// Forgets the state of the servers that were queried from this namespace.
     pub fn forget(&self, from: &Path) {
-        self.silent
+        self.unresponsive
             .borrow_mut()
             .retain(|server, _| server.from.as_deref() != Some(from));
     }
 }
 
-async fn attempt(question: &Question, server: &Server) -> io::Result<Answer> {
-    let asked = async {
+async fn attempt(question: &ClientQuery, server: &Server) -> io::Result<Answer> {
+    let pending = async {
         if question.over_tcp {
-            return ask_tcp(question, server).await;
+            return query_tcp(question, server).await;
         }
-        let answer = ask_udp(question, server).await?;
-        // Cut short: the asker may not know how to ask for the whole.
+        let answer = query_udp(question, server).await?;
+        // Retry a truncated response over TCP, which the client may not support.
         let cut = answer.0.get(2).is_some_and(|flags| flags & 2 != 0);
         match cut {
-            true => Ok(ask_tcp(question, server).await.unwrap_or(answer)),
+            true => Ok(query_tcp(question, server).await.unwrap_or(answer)),
             false => Ok(answer),
         }
     };
-    timeout(DNS_ANSWER_MAX, asked).await?
+    timeout(DNS_ANSWER_MAX, pending).await?
 }
 
-/// With an own random number, so that nobody can guess it and answer in the server's place.
-fn renumbered(packet: &[u8]) -> (Vec<u8>, [u8; 2]) {
+/// Copies a query with a new random ID, which makes responses hard to spoof.
+fn with_random_id(packet: &[u8]) -> (Vec<u8>, [u8; 2]) {
     let id: [u8; 2] = rand::random();
     let mut packet = packet.to_vec();
     packet[..2].copy_from_slice(&id);
     (packet, id)
 }
 
-/// The answer with the asker's number, if it answers this question.
+/// Checks that a response matches the query and `id`, and restores the client's query ID.
 pub fn accept(mut answer: Vec<u8>, id: [u8; 2], packet: &[u8], query: &Message) -> Option<Answer> {
     let message = Message::from_vec(&answer).ok()?;
     let is_answer = message.metadata.message_type == MessageType::Response;
@@ -209,7 +210,8 @@ pub fn accept(mut answer: Vec<u8>, id: [u8; 2], packet: &[u8], query: &Message) 
     Some((answer, message.metadata.response_code))
 }
 
-/// Makes a socket where the server is asked from; waits while there are too many.
+/// Creates a socket in the namespace that `server` is queried from. Retries while out of
+/// descriptors.
 async fn open<T: Send>(server: &Server, make: impl Fn() -> io::Result<T> + Sync) -> io::Result<T> {
     loop {
         let made = match &server.from {
@@ -227,7 +229,7 @@ async fn open<T: Send>(server: &Server, make: impl Fn() -> io::Result<T> + Sync)
     }
 }
 
-async fn ask_udp(question: &Question, server: &Server) -> io::Result<Answer> {
+async fn query_udp(question: &ClientQuery, server: &Server) -> io::Result<Answer> {
     let any: SocketAddr = if server.addr.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
@@ -241,11 +243,11 @@ async fn ask_udp(question: &Question, server: &Server) -> io::Result<Answer> {
     })
     .await?;
     let socket = UdpSocket::from_std(socket)?;
-    let (renumbered, id) = renumbered(&question.packet);
+    let (with_random_id, id) = with_random_id(&question.packet);
     let mut buffer = vec![0; 4096];
     let mut wait = DNS_RESEND;
     loop {
-        socket.send(&renumbered).await?;
+        socket.send(&with_random_id).await?;
         let received = async {
             loop {
                 let length = socket.recv(&mut buffer).await?;
@@ -262,7 +264,7 @@ async fn ask_udp(question: &Question, server: &Server) -> io::Result<Answer> {
     }
 }
 
-async fn ask_tcp(question: &Question, server: &Server) -> io::Result<Answer> {
+async fn query_tcp(question: &ClientQuery, server: &Server) -> io::Result<Answer> {
     let mut stream = match &server.from {
         None => TcpStream::connect(server.addr).await?,
         Some(_) => {
@@ -273,15 +275,15 @@ async fn ask_tcp(question: &Question, server: &Server) -> io::Result<Answer> {
             socket.await?.connect(server.addr).await?
         }
     };
-    let (renumbered, id) = renumbered(&question.packet);
-    let mut frame = (renumbered.len() as u16).to_be_bytes().to_vec();
-    frame.extend(renumbered);
+    let (with_random_id, id) = with_random_id(&question.packet);
+    let mut frame = (with_random_id.len() as u16).to_be_bytes().to_vec();
+    frame.extend(with_random_id);
     stream.write_all(&frame).await?;
     let length = stream.read_u16().await?;
     let mut answer = vec![0; usize::from(length)];
     stream.read_exact(&mut answer).await?;
     accept(answer, id, &question.packet, &question.query)
-        .ok_or_else(|| io::Error::other("an answer to another question"))
+        .ok_or_else(|| io::Error::other("the DNS response does not match the query"))
 }
 
 #[cfg(test)]
@@ -289,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_is_no_answer() {
+    fn a_query_is_not_accepted_as_a_response() {
         let mut query = Message::query();
         query.add_query(hickory_proto::op::Query::query(
             hickory_proto::rr::Name::from_ascii("a.example.").unwrap(),
@@ -307,10 +309,10 @@ mod tests {
     fn a_replaced_file_is_read_and_a_missing_one_is_not_forgotten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
-        let mut file = HostFile::new(path.clone());
+        let mut file = ResolvConfCache::new(path.clone());
         assert_eq!(file.get().servers(), ["127.0.0.1:53".parse().unwrap()]);
         for number in 1..5 {
-            // As NetworkManager does it: a new file of the same length in the same moment.
+            // Replace it as NetworkManager does: same length, and possibly the same timestamp.
             let new = dir.path().join("new");
             fs::write(&new, format!("nameserver 192.0.2.{number}\n")).unwrap();
             fs::rename(&new, &path).unwrap();

@@ -1,24 +1,24 @@
-//! What a host's resolv.conf(5) says.
+//! A parser for the host's resolv.conf(5).
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
-/// As resolv.conf(5): more are not asked.
+/// Maximum number of DNS servers, as in resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 const DNS: u16 = 53;
 
-/// The parts that matter to containers.
+/// The resolv.conf settings that matter to containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolvConf {
-    /// Addresses; a link-local one with its link, as in "fe80::1%eth0".
+    /// Server addresses, each with the zone of a link-local address, as in "fe80::1%eth0".
     pub nameservers: Vec<(IpAddr, Option<String>)>,
-    /// Domains that short names are looked for in.
+    /// The search domains.
     pub search: Vec<String>,
-    /// "timeout:2", "rotate".
+    /// Resolver options, such as "timeout:2" or "rotate".
     pub options: Vec<String>,
 }
 
 impl ResolvConf {
-    /// Reads the file's text; passes over what makes no sense.
+    /// Parses the file's contents, ignoring invalid lines.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut found = Self::default();
@@ -28,7 +28,7 @@ impl ResolvConf {
                 Some("nameserver") if found.nameservers.len() < SERVERS_MAX => {
                     found.nameservers.extend(words.next().and_then(nameserver));
                 }
-                // The last one counts. "." is the root, where names are looked for anyway.
+                // The last line wins. "." is skipped, because the root is always searched.
                 Some("search" | "domain") => {
                     found.search = words
                         .filter(|domain| *domain != ".")
@@ -42,7 +42,7 @@ impl ResolvConf {
         found
     }
 
-    /// Names with fewer dots are looked for in the search domains.
+    /// Returns the `ndots` option: names with fewer dots are tried in the search domains.
     #[must_use]
     pub fn ndots(&self) -> usize {
         let dots = self.options.iter().rev().find_map(|option| {
@@ -52,7 +52,7 @@ impl ResolvConf {
         dots.unwrap_or(1).min(15)
     }
 
-    /// Where to ask from the host. A file that names nobody means the host itself.
+    /// Returns the servers to query from the host; localhost if the file lists none.
     #[must_use]
     pub fn servers(&self) -> Vec<SocketAddr> {
         if self.nameservers.is_empty() {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_that_matters_is_read() {
+    fn servers_search_domains_and_options_are_parsed() {
         let conf = ResolvConf::parse(
             "# x\ndomain old.example\nnameserver 192.0.2.1\nnameserver nonsense\n nameserver fe80::1%1\n\
              search a.example b.example\noptions edns0 ndots:2\nnameserver ::1\nnameserver 192.0.2.9\n",

@@ -1,22 +1,23 @@
-//! The packet rules of the host for all bridges: who reaches whom, and as whom.
+//! The host's nftables rules for all bridges: isolation, DNAT of published ports, and masquerading.
 //!
-//! Nobody outside a bridge reaches the containers on it but by published ports, whatever his routes.
+//! From outside a bridge, its containers are reachable only through published ports, regardless of
+//! the sender's routes.
 
 use ipnet::IpNet;
 
-use super::bridges::{BridgePlan, FAMILY};
-use super::gateway::Gateway;
-use super::host::family::Family;
-use super::host::nft::{
+use crate::network::bridges::{BridgePlan, FAMILY};
+use super::Gateway;
+use crate::network::host::family::Family;
+use crate::network::host::nft::{
     Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
 };
-use super::host::settings::OPENED;
-use super::ingress::LINK as INGRESS;
-use super::port::{Binding, PORTS, PORTS_AT};
+use crate::network::host::settings::OPENED;
+use crate::network::ingress::LINK as INGRESS;
+use crate::network::host_port::{Binding, PORTS, PORTS_AT};
 
 impl Gateway {
-    /// All packet rules of ours on the host, in place of what is there.
-    pub(super) fn rules(&self) -> Batch {
+    /// Returns a batch that replaces our IPv4 table on the host.
+    pub(in crate::network) fn rules(&self) -> Batch {
         let mut batch = table(FAMILY);
         let bindings = self.bindings.values().flatten().map(Binding::element);
         for (map, element) in bindings.chain(self.unclaimed.iter().cloned()) {
@@ -39,7 +40,7 @@ impl Gateway {
                     .accept();
             });
         }
-        // The host is no router because of us.
+        // Where we enabled forwarding, forward only to containers, so the host is no open router.
         batch.add_rule("separate", |rule| {
             let rule = rule.arrives_by_one_of(OPENED).leaves_by(INGRESS, false);
             let links = self.links();
@@ -52,8 +53,8 @@ impl Gateway {
     }
 }
 
-/// A new table with the chains and the empty maps that both families have.
-pub(super) fn table(family: Family) -> Batch {
+/// Returns a batch with a new table, and the chains and empty maps common to both address families.
+pub(in crate::network) fn table(family: Family) -> Batch {
     let hook = |kind, hook, priority| {
         Some(Hook {
             kind,
@@ -69,18 +70,18 @@ pub(super) fn table(family: Family) -> Batch {
     batch.add_chain("guard", hook("filter", 0, -300));
     for (chain, number) in [("publish", 0), ("publish-local", 3)] {
         batch.add_chain(chain, hook("nat", number, -100));
-        batch.spare_ipv6_loopback(chain);
+        batch.exempt_ipv6_loopback(chain);
         batch.add_rule(chain, |rule| {
             rule.is_local(true)
                 .load_address_protocol_and_port()
                 .look_up((PORTS_AT, None))
-                .translate(true);
+                .dnat(true);
         });
         batch.add_rule(chain, |rule| {
             rule.is_local(true)
                 .load_protocol_and_port()
                 .look_up((PORTS, None))
-                .translate(true);
+                .dnat(true);
         });
     }
     batch.add_chain("separate", hook("filter", 2, 0));
@@ -89,14 +90,14 @@ pub(super) fn table(family: Family) -> Batch {
     batch
 }
 
-/// The rules of a bridge whose containers have addresses of `net`.
-pub(super) fn of_bridge(
+/// Adds the rules of a bridge whose containers have addresses in `net`.
+pub(in crate::network) fn of_bridge(
     batch: &mut Batch,
     bridge: &BridgePlan,
     net: IpNet,
     vxlan_port: Option<u16>,
 ) {
-    // By this port of any node a container could write frames into a plain overlay, under any address.
+    // Block the VXLAN port: a container could inject spoofed frames into an unencrypted overlay.
     if let Some(port) = vxlan_port {
         for chain in ["guard", "separate"] {
             batch.add_rule(chain, |rule| {
@@ -109,7 +110,7 @@ pub(super) fn of_bridge(
                 };
             });
         }
-        // Nor may it leave from that port: frames of other nodes would be taken for answers, and handed to it.
+        // Block it as a source port too: conntrack would deliver other nodes' frames as replies.
         batch.add_rule("translated", |rule| {
             rule.protocol(libc::IPPROTO_UDP as u8)
                 .source_port(port)
@@ -125,13 +126,13 @@ pub(super) fn of_bridge(
 
 fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     let loopback = batch.family.loopback();
-    // The host's loopback is not the containers' business.
+    // Containers must not reach the host's loopback addresses.
     batch.add_rule("guard", |rule| {
         rule.arrives_by(&bridge.link, true)
             .destination_in(loopback)
             .drop();
     });
-    // Nobody outside has a reason to know the addresses behind the bridge, the bridge's own included.
+    // External hosts must not address the bridge's subnet directly, including the bridge itself.
     batch.add_rule("guard", |rule| {
         rule.arrives_by(&bridge.link, false)
             .arrives_by("lo", false)
@@ -142,8 +143,8 @@ fn guard(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
 
 fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     let link = bridge.link.as_str();
-    if bridge.apart {
-        // Only seen where br_netfilter shows bridged packets to these hooks; elsewhere the ports are isolated.
+    if bridge.icc_disabled {
+        // Applies only with br_netfilter on; otherwise the bridge ports are isolated instead.
         batch.add_rule("separate", |rule| {
             rule.arrives_by(link, true)
                 .leaves_by(link, true)
@@ -164,13 +165,13 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     batch.add_rule("separate", |rule| {
         rule.arrives_by(link, false)
             .leaves_by(link, true)
-            .is_unasked()
+            .is_unsolicited()
             .drop();
     });
-    // An answer that belongs to no connection cannot be translated back: it would come from a stranger.
+    // Drop invalid packets: they would skip NAT and leave with the container's address.
     batch.add_rule("separate", |rule| {
         let rule = rule.arrives_by(link, true);
-        // What containers say to each other is not translated, and none of our business.
+        // Traffic within a bridge network is not NATed, so it is exempt.
         let rule = match bridge.is_gateway() {
             true => rule,
             false => rule.leaves_by(link, false),
@@ -179,7 +180,8 @@ fn separate(batch: &mut Batch, bridge: &BridgePlan) {
     });
 }
 
-/// To the outside; from the host itself (also from 127.0.0.1); and from one container to another's port.
+/// Adds the masquerade rules: for egress, for connections from the host (including 127.0.0.1), and
+/// for hairpin connections to a container's published port.
 fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     let loopback = batch.family.loopback();
     let link = bridge.link.as_str();
@@ -190,7 +192,7 @@ fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     }
     batch.add_rule("leave", |rule| {
         let rule = rule.leaves_by(link, true);
-        // Docker shows a container which of its addresses the host calls from, where that can be answered.
+        // Like Docker, keep the host's source address on bridge networks unless it is loopback.
         let rule = match bridge.is_gateway() {
             true => rule.is_local(false),
             false => rule.source_in(loopback),
@@ -200,7 +202,7 @@ fn leave(batch: &mut Batch, bridge: &BridgePlan, net: IpNet) {
     batch.add_rule("leave", |rule| {
         rule.source_in(net)
             .leaves_by(link, true)
-            .is_translated()
+            .is_dnat()
             .masquerade();
     });
 }

@@ -1,7 +1,7 @@
-//! What an earlier process has left on this host: adopted if it is still wanted, removed otherwise.
+//! Adopts the kernel state of a previous process at startup, and removes what is no longer needed.
 //!
-//! Tasks and persons' containers are looked after by different parts of the node, at different times: neither touches what is
-//! the other's.
+//! Tasks and standalone containers are reconciled by different components at different times, so
+//! neither pass touches the other's sandboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,37 +12,38 @@ use std::path::{Path, PathBuf};
 use swarm_proto::NetworkId;
 
 use super::bridges::BridgePlan;
-use super::gateway::{Left, gateway_id};
+use super::gateway::adopt::AdoptedSandbox;
+use super::gateway::gateway_id;
 use super::host::netns::{self, Netns};
 use super::ingress::LINK as INGRESS;
-use super::ingress::node::NodePlace;
+use super::ingress::node::IngressEndpoint;
 use super::inner::{Inner, NETWORK_FILE, Slot};
 use super::overlay::Overlay;
-use super::sandbox::{LiveSandbox, PERSONS, SandboxPlan, is_persons};
+use super::sandbox::{LiveSandbox, STANDALONE_PREFIX, SandboxPlan, is_standalone};
 use super::{NetworkError, failed_to};
 use crate::owner::Owner;
 
 impl Inner {
-    /// Adopts the sandboxes of tasks that are listed, and removes everything of ours that belongs to no listed one, and to no
-    /// person.
+    /// Adopts the listed task sandboxes, and removes all our kernel state that belongs neither to
+    /// them nor to a standalone container.
     pub(super) fn reconcile(&self, mut plans: Vec<SandboxPlan>) -> Result<(), NetworkError> {
-        // The node's own place has no namespace of its own.
-        let place = plans.iter().position(|plan| plan.spec.owner == Owner::Node);
-        let place = place.and_then(|at| plans.swap_remove(at).ingress);
-        let mut result = self.adopt_place(place.map(|(network, _)| network));
+        // The node's ingress endpoint is in the host's namespace, so it is adopted separately.
+        let ingress = plans.iter().position(|plan| plan.spec.owner == Owner::Node);
+        let ingress = ingress.and_then(|at| plans.swap_remove(at).ingress);
+        let mut result = self.adopt_ingress(ingress.map(|(network, _)| network));
         let listed: BTreeSet<Owner> = plans.iter().map(|p| p.spec.owner.clone()).collect();
-        let is_wanted = |owner: &Owner| is_persons(owner) || listed.contains(owner);
-        // Those of this process first: they know what they are attached to.
-        let strangers: Vec<Slot<LiveSandbox>> = self
+        let is_wanted = |owner: &Owner| is_standalone(owner) || listed.contains(owner);
+        // Remove unlisted sandboxes of this process first, since their attachments are known.
+        let orphans: Vec<Slot<LiveSandbox>> = self
             .sandboxes
             .lock()
             .iter()
             .filter(|(owner, _)| !is_wanted(owner))
             .map(|(_, slot)| Slot::clone(slot))
             .collect();
-        for slot in strangers {
+        for slot in orphans {
             if let Some(live) = slot.lock().take() {
-                result = result.and(self.dismantle(live));
+                result = result.and(self.destroy_sandbox(live));
             }
         }
         self.sandboxes.lock().retain(|owner, _| is_wanted(owner));
@@ -53,23 +54,23 @@ impl Inner {
         {
             let host = self.host.lock();
             let mut gateway = self.gateway.lock();
-            let left: Vec<Left<'_>> = adopted.iter().map(left).collect();
-            result = result.and(gateway.adopt(&host, &left));
+            let sandboxes: Vec<AdoptedSandbox<'_>> = adopted.iter().map(to_adopted).collect();
+            result = result.and(gateway.adopt(&host, &sandboxes));
         }
-        self.keep(&mut adopted);
+        self.store_adopted(&mut adopted);
         result
-            .and(self.remove_leftover_files(|name| !name.starts_with(PERSONS)))
+            .and(self.remove_leftover_files(|name| !name.starts_with(STANDALONE_PREFIX)))
             .and(
                 self.meshes
                     .lock()
                     .tidy()
-                    .map_err(failed_to("remove the ways to other nodes")),
+                    .map_err(failed_to("remove unused mesh namespaces")),
             )
     }
 
-    /// Makes persons' bridges what they should be, adopts the sandboxes of their containers that are listed, and removes
-    /// all others of persons.
-    pub(super) fn reconcile_own(
+    /// Creates or adopts the listed bridges, adopts the listed standalone sandboxes, and removes
+    /// all other standalone sandboxes and bridges.
+    pub(super) fn reconcile_standalone(
         &self,
         bridges: Vec<BridgePlan>,
         plans: Vec<SandboxPlan>,
@@ -78,16 +79,16 @@ impl Inner {
         result = result.and(self.adopt_networks(&adopted, false));
         let tasks = self.addresses_of_tasks()?;
         {
-            let left: Vec<Left<'_>> = adopted.iter().map(left).collect();
+            let sandboxes: Vec<AdoptedSandbox<'_>> = adopted.iter().map(to_adopted).collect();
             let host = self.host.lock();
             let mut gateway = self.gateway.lock();
-            result = result.and(gateway.adopt_own(&host, bridges, &left, &tasks));
+            result = result.and(gateway.adopt_standalone(&host, bridges, &sandboxes, &tasks));
         }
-        self.keep(&mut adopted);
-        result.and(self.remove_leftover_files(|name| name.starts_with(PERSONS)))
+        self.store_adopted(&mut adopted);
+        result.and(self.remove_leftover_files(|name| name.starts_with(STANDALONE_PREFIX)))
     }
 
-    /// Opens the namespaces that are there. Nothing to adopt: `ensure_sandbox` makes it, or nobody needs it.
+    /// Opens the sandbox namespaces that exist. `ensure_sandbox` creates a missing one on demand.
     fn open_sandboxes(
         &self,
         plans: Vec<SandboxPlan>,
@@ -110,15 +111,16 @@ impl Inner {
         (adopted, result)
     }
 
-    /// Networks that an adopted sandbox is on, with what is in them. `all`: every sandbox on them is known now.
+    /// Adopts the overlays of the adopted sandboxes. With `all`, every sandbox is known, so unknown
+    /// ports are removed.
     fn adopt_networks(&self, adopted: &[LiveSandbox], all: bool) -> Result<(), NetworkError> {
         let mut wanted: BTreeMap<NetworkId, BTreeMap<Owner, Vec<IpAddr>>> = BTreeMap::new();
         if all {
-            // A person's container may be on it, and tasks that are no more.
+            // An overlay adopted for a standalone container may still have ports of removed tasks.
             let known = self.networks.lock().keys().cloned().collect::<Vec<_>>();
             wanted.extend(known.into_iter().map(|network| (network, BTreeMap::new())));
         }
-        if let Some(network) = self.place.lock().network() {
+        if let Some(network) = self.ingress.lock().network() {
             let users = wanted.entry(network.clone()).or_default();
             users.insert(Owner::Node, Vec::new());
         }
@@ -158,15 +160,15 @@ impl Inner {
                 overlay.users.extend(users);
                 if all {
                     let step = format!("remove leftovers in network {network}");
-                    result = result.and(overlay.remove_strangers().map_err(failed_to(step)));
+                    result = result.and(overlay.remove_orphans().map_err(failed_to(step)));
                 }
             }
         }
         result
     }
 
-    /// Remembers adopted sandboxes, with what the bridges know of them.
-    fn keep(&self, adopted: &mut Vec<LiveSandbox>) {
+    /// Stores the adopted sandboxes, with their gateway addresses and bound ports.
+    fn store_adopted(&self, adopted: &mut Vec<LiveSandbox>) {
         for mut live in adopted.drain(..) {
             let owner = live.plan.spec.owner.clone();
             {
@@ -183,15 +185,15 @@ impl Inner {
         }
     }
 
-    /// Addresses in the sandboxes of tasks, which nobody has claimed yet.
+    /// Returns the addresses in task sandboxes, which have not been adopted yet.
     fn addresses_of_tasks(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for path in self.files()? {
             let name = file_name(&path);
-            if name.starts_with(PERSONS) || name.starts_with(NETWORK_FILE) {
+            if name.starts_with(STANDALONE_PREFIX) || name.starts_with(NETWORK_FILE) {
                 continue;
             }
-            // What cannot be opened has no address that matters.
+            // A namespace that cannot be opened has no address in use.
             if let Ok(Some(netns)) = Netns::open(&path)
                 && let Ok(addresses) = netns.route.addresses()
             {
@@ -201,27 +203,28 @@ impl Inner {
         Ok(found)
     }
 
-    /// The node's place on the ingress network, as an earlier process has left it: kept if it is still wanted there.
-    fn adopt_place(&self, wanted: Option<NetworkId>) -> Result<(), NetworkError> {
-        let known = self.place.lock().network().cloned();
+    /// Adopts the node's ingress endpoint from a previous process, or removes it if `wanted` is
+    /// `None`.
+    fn adopt_ingress(&self, wanted: Option<NetworkId>) -> Result<(), NetworkError> {
+        let known = self.ingress.lock().network().cloned();
         if let Some(known) = known {
             return match wanted {
                 Some(_) => Ok(()),
                 None => {
-                    let _turn = self.placing.lock();
-                    self.leave_place(&known)
+                    let _guard = self.ingress_lock.lock();
+                    self.leave_ingress(&known)
                 }
             };
         }
         let host = self.host.lock();
         let link = host.route.link(INGRESS);
         let there = link.map_err(failed_to(
-            "look for this node's place on the ingress network",
+            "look up the ingress interface",
         ))?;
         match (there, wanted) {
-            (Some(_), Some(network)) => self.place.lock().adopt(network),
+            (Some(_), Some(network)) => self.ingress.lock().adopt(network),
             (Some(_), None) => {
-                NodePlace::remove(&host)?;
+                IngressEndpoint::remove(&host)?;
             }
             (None, _) => {}
         }
@@ -238,7 +241,7 @@ impl Inner {
         list().map_err(failed_to(format!("list {}", directory.display())))
     }
 
-    /// Removes namespace files that nothing in memory stands for, of those whose names are `concerned`.
+    /// Removes the namespace files that match `concerned` and have no live sandbox or overlay.
     fn remove_leftover_files(&self, concerned: impl Fn(&str) -> bool) -> Result<(), NetworkError> {
         let mut known: BTreeSet<PathBuf> = BTreeSet::new();
         for (owner, slot) in self.sandboxes.lock().iter() {
@@ -266,11 +269,11 @@ fn file_name(path: &Path) -> String {
     name.to_string_lossy().into_owned()
 }
 
-fn left(live: &LiveSandbox) -> Left<'_> {
-    Left {
+fn to_adopted(live: &LiveSandbox) -> AdoptedSandbox<'_> {
+    AdoptedSandbox {
         owner: &live.plan.spec.owner,
         netns: &live.netns,
-        places: &live.plan.bridges,
+        attachments: &live.plan.bridges,
         ports: &live.plan.host_ports,
     }
 }

@@ -1,4 +1,4 @@
-//! What people are told about the way to another node. Pure.
+//! Turns the probe results for a peer into the messages and advice of `swarm net check`. Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use super::path::Path;
 use super::peers::Peer;
 use crate::network::overlay::Underlay;
 
-/// Of a path that is not broken.
+/// Reports the latency and MTU of a working path.
 fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
     let Some(mtu) = path.mtu else {
         return Vec::new();
@@ -19,76 +19,75 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
         true => HopKind::Mtu.mended(
             format!(
                 "packets of more than {mtu} bytes are lost on the way to {hostname}, although \
-                 {full} fit this node's link: containers send smaller ones now (with IPv6 not \
-                 below 1280)"
+                 this node's interface carries {full}: the containers' route MTU was lowered (for \
+                 IPv6, not below 1280)"
             ),
-            "nothing, if that path is meant to be narrow; otherwise look at the MTU of each link \
-             on it",
+            "no action needed if this MTU is intended; otherwise check each link on the path",
         ),
         false => HopKind::Mtu.well(format!("{mtu} bytes reach {hostname}")),
     };
     vec![
         HopKind::Path.well(format!(
-            "{hostname} answers in {:.1} ms",
+            "{hostname} responds in {:.1} ms",
             path.round_trip.as_secs_f64() * 1e3
         )),
         size,
     ]
 }
 
-/// Of VXLAN. `way`: the link and the gateway by which this host sends to the peer.
+/// Reports a VXLAN path. `lookup_route` returns the host's interface and next hop for the peer.
 pub fn plain(
     peer: &Peer,
     path: &Path,
     underlay: Underlay,
-    way: impl FnOnce() -> Option<(u32, Option<IpAddr>)>,
+    lookup_route: impl FnOnce() -> Option<(u32, Option<IpAddr>)>,
 ) -> Vec<Hop> {
     if !path.is_broken() {
-        return measured(&peer.hostname, path, underlay.room());
+        return measured(&peer.hostname, path, underlay.max_payload());
     }
     let (Peer { hostname, vtep, .. }, Underlay { addr, port, .. }) = (peer, underlay);
-    let look = format!("`ip route get {vtep}` on this node shows the route");
+    let route_advice = format!("`ip route get {vtep}` on this node shows the route");
     let open =
         format!("let UDP port {port} through every firewall between {addr} and {vtep}, both ways");
-    vec![match way() {
+    vec![match lookup_route() {
         _ if vtep.is_ipv4() != addr.is_ipv4() => HopKind::Path.broken(
             format!(
-                "{hostname} has the data-path address {vtep}, and this node has {addr}, of the \
-                 other family"
+                "{hostname} has the data-path address {vtep}, but this node's {addr} is of the other \
+                 address family"
             ),
-            "let one of them join again with another --data-path-addr",
+            "rejoin one of the two nodes with another --data-path-addr",
         ),
         None => HopKind::Route.broken(
             format!("this node has no route to {hostname} ({vtep})"),
-            look,
+            route_advice,
         ),
         Some((link, _)) if link != underlay.link => HopKind::Route.broken(
             format!(
-                "{hostname} ({vtep}) does not answer, and the route to it does not leave by the \
-                 link of {addr}"
+                "{hostname} ({vtep}) does not respond, and the route to it does not use the \
+                 interface of {addr}"
             ),
-            format!("{look}; if it is right, {open}"),
+            format!("{route_advice}; if it is right, {open}"),
         ),
         Some((_, Some(gateway))) => HopKind::Path.broken(
             format!(
-                "{hostname} ({vtep}) does not answer at UDP port {port}; the route to it goes by \
+                "{hostname} ({vtep}) does not respond on UDP port {port}; the route to it goes via \
                  {gateway}"
             ),
-            format!("if that route is right, {open}. Through NAT only encrypted networks work"),
+            format!("if that route is right, {open}. Only encrypted networks work through NAT"),
         ),
         Some((_, None)) => HopKind::Path.broken(
-            format!("{hostname} ({vtep}) does not answer at UDP port {port}"),
+            format!("{hostname} ({vtep}) does not respond on UDP port {port}"),
             open,
         ),
     }]
 }
 
-/// Of WireGuard.
+/// Reports a WireGuard path.
 pub fn encrypted(
     peer: &Peer,
     path: &Path,
     underlay: Underlay,
-    heard_at: Option<SocketAddr>,
+    last_endpoint: Option<SocketAddr>,
     in_kernel: bool,
 ) -> Vec<Hop> {
     let (hostname, port) = (&peer.hostname, tunnel_port(underlay.port));
@@ -97,7 +96,7 @@ pub fn encrypted(
          is reached at another address: `swarm node update --label-add \
          {TUNNEL_ENDPOINT}=ADDRESS:PORT {hostname}`"
     );
-    match (heard_at, path.is_broken()) {
+    match (last_endpoint, path.is_broken()) {
         (None, false) => Vec::new(),
         (None, true) => {
             let tried: Vec<String> = peer.endpoints.iter().map(ToString::to_string).collect();
@@ -109,23 +108,23 @@ pub fn encrypted(
             vec![HopKind::Encryption.broken(text, advice)]
         }
         (Some(at), true) => vec![HopKind::Encryption.broken(
-            format!("{hostname} no longer answers through WireGuard, at UDP {at}"),
+            format!("{hostname} no longer responds through WireGuard, at UDP {at}"),
             advice,
         )],
         (Some(at), false) => {
-            let place = if in_kernel {
+            let backend = if in_kernel {
                 "the kernel"
             } else {
                 "a helper process"
             };
             let key = BASE64_STANDARD.encode(&peer.key.unwrap_or_default()[..6]);
             let mut hops = vec![HopKind::Encryption.well(format!(
-                "WireGuard in {place} has heard {hostname} at {at}, key {key}…"
+                "WireGuard in {backend} completed a handshake with {hostname} at {at}, key {key}…"
             ))];
             hops.extend(measured(
                 &format!("{hostname} (encrypted)"),
                 path,
-                underlay.in_tunnel().room(),
+                underlay.in_tunnel().max_payload(),
             ));
             hops
         }

@@ -1,4 +1,4 @@
-//! Names, as containers ask for them.
+//! DNS resolution from inside containers.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -13,9 +13,9 @@ use swarm_agent::network::{Dataplane, NetworkView, Sandbox};
 use super::lab::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_are_answered_and_port_53_is_the_containers() {
+async fn names_resolve_while_the_container_binds_port_53() {
     let (lab, view, one, _) = two_hosts().await;
-    // The container's own server.
+    // The container can bind port 53 itself.
     let _own = within(&one.netns, || {
         (
             UdpSocket::bind("0.0.0.0:53").unwrap(),
@@ -32,7 +32,7 @@ async fn names_are_answered_and_port_53_is_the_containers() {
         let (found, _) = resolve(&one.netns, name).unwrap();
         assert_eq!(found, addrs(&expected), "{name}");
     }
-    // A change is there when `set_network` returns.
+    // A change is visible as soon as `set_network` returns.
     let mut view = view;
     add_task(&mut view, 13, 2);
     lab.set_network(&view).await;
@@ -41,7 +41,7 @@ async fn names_are_answered_and_port_53_is_the_containers() {
     lab.end().await;
 }
 
-/// A name server: the address of each name that it knows, after a moment.
+/// Starts a mock DNS server. `answer` maps a name to the last byte of its address, or to NXDOMAIN.
 fn name_server(netns: &Path, addr: &str, answer: impl Fn(&str) -> Option<u8> + Send + 'static) {
     let socket = within(netns, || UdpSocket::bind((addr, 53)).unwrap());
     std::thread::spawn(move || {
@@ -63,7 +63,7 @@ fn name_server(netns: &Path, addr: &str, answer: impl Fn(&str) -> Option<u8> + S
     });
 }
 
-/// Answers every question with 198.51.100.7, at port 53 of the switch.
+/// Starts a DNS server on the switch that answers every query with 198.51.100.7.
 fn outside_server(lab: &Lab) {
     name_server(&lab.switch(), "192.0.2.254", |_| Some(7));
 }
@@ -79,7 +79,7 @@ async fn one_host() -> (Lab, NetworkView, Sandbox) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_name_server_is_passed_over_and_taken_back() {
+async fn an_unresponsive_upstream_is_skipped_until_it_recovers() {
     let (lab, _, one) = one_host().await;
     outside_server(&lab);
     lab.set_resolv_conf("nameserver 192.0.2.250\nnameserver 192.0.2.254\n");
@@ -96,13 +96,13 @@ async fn a_silent_name_server_is_passed_over_and_taken_back() {
         assert_eq!(found, addrs(&["198.51.100.7"]));
         assert!(later < Duration::from_millis(500), "{later:?}");
     }
-    // It comes to life.
+    // The first server starts responding.
     run(&format!(
         "ip -n {}s addr add 192.0.2.250/24 dev sw",
         lab.name
     ));
     name_server(&lab.switch(), "192.0.2.250", |_| Some(50));
-    eventually("the first server is asked again", || {
+    eventually("the first server is queried again", || {
         ask().0 == addrs(&["198.51.100.50"])
     });
     lab.end().await;
@@ -131,7 +131,7 @@ async fn short_names_are_services_first_and_then_in_the_hosts_search_domains() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_questions_at_once_are_all_answered() {
+async fn a_thousand_concurrent_queries_are_all_answered() {
     let (lab, _, one) = one_host().await;
     outside_server(&lab);
     let sockets: Vec<UdpSocket> = within(&one.netns, || {
@@ -163,7 +163,7 @@ async fn a_thousand_questions_at_once_are_all_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tasks_own_name_server_may_be_a_container() {
+async fn a_custom_dns_server_can_be_a_container() {
     let (lab, view, _, two) = two_hosts().await;
     name_server(&two.netns, "10.77.0.12", |_| Some(12));
     let mut asking = spec(&[&view], 11);
@@ -176,7 +176,7 @@ async fn a_tasks_own_name_server_may_be_a_container() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_server_on_the_host_itself_is_asked() {
+async fn a_dns_server_on_the_hosts_loopback_is_queried() {
     let (lab, _, one) = one_host().await;
     name_server(&lab.netns(1), "127.0.0.53", |_| Some(53));
     lab.set_resolv_conf("nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n");
@@ -186,7 +186,7 @@ async fn a_name_server_on_the_host_itself_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_name_server_is_found_again_after_its_socket_was_removed() {
+async fn the_dns_server_recreates_its_deleted_control_socket() {
     let (mut lab, mut view, one) = one_host().await;
     let before = helper(&lab.run_dir(1));
     let socket = lab.run_dir(1).join("names.sock");
@@ -207,7 +207,7 @@ async fn the_name_server_is_found_again_after_its_socket_was_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_names_are_asked_outside_except_from_internal_networks() {
+async fn external_names_are_forwarded_except_from_internal_networks() {
     let lab = Lab::new(1).await;
     outside_server(&lab);
     let mut open = network("a", "10.77.0.0/24", 5000, false);
@@ -237,7 +237,7 @@ async fn other_names_are_asked_outside_except_from_internal_networks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_name_server_is_replaced_and_answers_again() {
+async fn a_killed_dns_server_is_restarted() {
     let (lab, _, one, _) = two_hosts().await;
     let first = helper(&lab.run_dir(1)).unwrap();
     nix::sys::signal::kill(
@@ -249,7 +249,7 @@ async fn a_killed_name_server_is_replaced_and_answers_again() {
     let found = loop {
         match resolve(&one.netns, "web") {
             Some((found, _)) => break found,
-            None => assert!(begin.elapsed() < Duration::from_secs(5), "nobody answers"),
+            None => assert!(begin.elapsed() < Duration::from_secs(5), "no DNS response"),
         }
     };
     assert_eq!(found, addrs(&["10.77.0.200"]));
@@ -258,7 +258,7 @@ async fn a_killed_name_server_is_replaced_and_answers_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_come_back_when_agent_and_name_server_died_together() {
+async fn dns_recovers_after_agent_and_dns_server_both_died() {
     let (mut lab, view, one, _) = two_hosts().await;
     let old = lab.hosts.remove(0);
     old.close().await;
@@ -267,7 +267,7 @@ async fn names_come_back_when_agent_and_name_server_died_together() {
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
     let new = lab.start(1).await;
     new.reconcile(vec![spec(&[&view], 11)]).await.unwrap();
-    // Without the tables nobody is told that there is no such name.
+    // Until the records arrive, the response is SERVFAIL rather than NXDOMAIN.
     let (_, code) = resolve(&one.netns, "web").unwrap();
     assert_eq!(code, "ServFail");
     new.set_network(view.clone()).await.unwrap();
@@ -278,9 +278,9 @@ async fn names_come_back_when_agent_and_name_server_died_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_server_that_talks_otherwise_is_replaced() {
+async fn a_dns_server_with_an_invalid_handshake_is_replaced() {
     let lab = Lab::new(1).await;
-    // Answers the greeting with nonsense: an empty frame.
+    // A fake server that replies to the handshake with an invalid, empty frame.
     let path = lab.run_dir(1).join("names.sock");
     let stranger = std::process::Command::new("python3")
         .args([
@@ -315,7 +315,7 @@ async fn a_name_server_that_talks_otherwise_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_tasks_answer_over_tcp_and_are_cut_over_udp() {
+async fn a_large_response_is_complete_over_tcp_and_truncated_over_udp() {
     let (lab, mut view, one, _) = two_hosts().await;
     for n in 13..99 {
         add_task(&mut view, n, 2);

@@ -1,8 +1,8 @@
-//! What the agent tells the name server, over a unix socket.
+//! The control protocol between the agent and the DNS server, over a Unix socket.
 //!
-//! Frames of a length (4 bytes, big-endian) and a postcard record. The agent speaks first ([`Request::Hello`]); each
-//! request is answered by one [`Reply`], in order. Requests carry complete states, so
-//! each may be sent again. A peer of another [`VERSION`] is not talked to but replaced.
+//! A frame is a 4-byte big-endian length and a postcard message. The agent starts with
+//! [`Request::Hello`], and each request gets one [`Reply`], in order. Requests carry complete
+//! state, so they are idempotent. A server with a different [`VERSION`] is replaced.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,107 +12,107 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Of the messages below.
+/// The protocol version.
 pub const VERSION: u32 = 7;
-/// No frame is larger: some hundred thousand endpoints.
+/// Maximum frame size in bytes: enough for several hundred thousand endpoints.
 const FRAME_MAX: u32 = 32 << 20;
 
-/// From the agent.
+/// A message from the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// First of all. Its shape never changes.
+    /// The first request, with the agent's version. Its encoding must never change.
     Hello(u32),
-    /// Forget everything but these.
+    /// Forget all other sandboxes and networks.
     Retain {
-        /// By their IDs.
+        /// The IDs of the sandboxes to keep.
         sandboxes: Vec<String>,
-        /// Networks.
+        /// The IDs of the networks to keep.
         networks: Vec<String>,
     },
     /// Add or replace a sandbox.
-    Sandbox(SandboxNames),
-    /// Forget a sandbox; its sockets are closed before the answer.
+    Sandbox(SandboxDns),
+    /// Forget a sandbox; its sockets are closed before the reply.
     RemoveSandbox(String),
     /// Add or replace a network's table.
-    Network(NetworkNames),
+    Network(NetworkRecords),
     /// Forget a network.
     RemoveNetwork(String),
-    /// End the process.
+    /// Exit the process.
     End,
 }
 
-/// From the name server.
+/// A message from the DNS server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The version it speaks. Its shape never changes.
+    /// The server's version. Its encoding must never change.
     Hello(u32),
-    /// Done. For so long clients may still use addresses that were taken out of a network's table.
+    /// Success, with how long clients may still cache addresses that the request withdrew.
     Done(Duration),
-    /// Why not.
+    /// Failure, with the reason.
     Failed(String),
 }
 
-/// One sandbox, for names.
+/// The DNS configuration of one sandbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SandboxNames {
-    /// Its owner's.
+pub struct SandboxDns {
+    /// The sandbox's label, derived from its owner's ID.
     pub id: String,
     /// Namespace file.
     pub netns: PathBuf,
-    /// The networks whose names it sees, in order.
+    /// The networks whose records the sandbox can resolve, in lookup order.
     pub networks: Vec<String>,
-    /// Names of its own, with its first address.
+    /// The sandbox's own names, which resolve to its first address.
     pub own: Vec<String>,
-    /// Names that only it has for others, and the names by which all find these.
+    /// Docker links: pairs of an alias that only this sandbox resolves and the target's DNS name.
     pub links: Vec<(String, String)>,
-    /// Its addresses.
+    /// The sandbox's addresses.
     pub addrs: Vec<IpAddr>,
-    /// Whether it may ask for names of the outside.
+    /// Whether queries for external names are forwarded.
     pub external: bool,
-    /// Who is asked for them, from inside the sandbox; empty = the host's name servers.
+    /// Upstream servers, queried from inside the sandbox; empty = the host's.
     pub nameservers: Vec<IpAddr>,
-    /// Domains that short names are looked for in; empty = the host's.
+    /// Search domains; empty = the host's.
     pub search: Vec<String>,
 }
 
-/// One network's names.
+/// The DNS records of one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkNames {
-    /// The network.
+pub struct NetworkRecords {
+    /// The network's ID.
     pub id: String,
-    /// May follow each of its names.
+    /// The network's name, which is an optional suffix of every record.
     pub name: String,
     /// Services.
-    pub services: Vec<ServiceNames>,
+    pub services: Vec<ServiceRecord>,
     /// Tasks.
-    pub tasks: Vec<TaskNames>,
+    pub tasks: Vec<TaskRecord>,
 }
 
 /// A service in a network, once for each of its virtual addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceNames {
-    /// The service.
+pub struct ServiceRecord {
+    /// The service's ID.
     pub id: String,
     /// Name and aliases.
     pub names: Vec<String>,
-    /// Its virtual address; `None`: its tasks answer (dnsrr).
+    /// The virtual IP; `None` in dnsrr mode, where the name resolves to the tasks.
     pub vip: Option<IpAddr>,
 }
 
-/// A task in a network, or a person's container, once for each of its addresses.
+/// A task or standalone container in a network, once for each of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskNames {
-    /// The task.
+pub struct TaskRecord {
+    /// The task's or container's ID.
     pub id: String,
-    /// Its service; may be empty.
+    /// The service's ID; empty for a standalone container.
     pub service: String,
     /// Slot, or the node's ID for global services.
-    pub place: String,
-    /// Its address.
+    pub slot: String,
+    /// The endpoint's address.
     pub addr: IpAddr,
-    /// Names of its own.
+    /// Additional DNS names of the endpoint.
     pub aliases: Vec<String>,
-    /// In the answers for its service.
+    /// Whether responses for the service include this task.
     pub ready: bool,
 }
 
@@ -122,7 +122,7 @@ pub async fn send<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), message: &T)
     let length = u32::try_from(body.len())
         .ok()
         .filter(|length| *length <= FRAME_MAX)
-        .ok_or_else(|| io::Error::other("a message for the name server is too large"))?;
+        .ok_or_else(|| io::Error::other("a message for the DNS server is too large"))?;
     let mut frame = length.to_be_bytes().to_vec();
     frame.extend(body);
     to.write_all(&frame).await?;
@@ -144,7 +144,7 @@ pub async fn receive<T: DeserializeOwned>(
             "a frame of {length} bytes is too large"
         )));
     }
-    // Grows with what really comes, not with what is announced.
+    // Grow the buffer as data arrives, instead of trusting the announced length.
     let mut body = Vec::new();
     from.take(u64::from(length)).read_to_end(&mut body).await?;
     postcard::from_bytes(&body)

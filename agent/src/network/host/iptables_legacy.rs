@@ -1,7 +1,7 @@
-//! The rules of `iptables-legacy`, which nftables does not show.
+//! Detects `iptables-legacy` rules that block forwarded container traffic.
 //!
-//! Read only: [`refuses`] is pure and finds out whether the chain for forwarded packets refuses ours. The layout is
-//! that of `linux/netfilter_ipv4/ip_tables.h`.
+//! These rules are invisible to nftables. They are only read, using the struct layouts of
+//! `linux/netfilter_ipv4/ip_tables.h`.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -18,19 +18,19 @@ const HEAD: usize = 40;
 const ENTRY: usize = 112;
 /// `struct ipt_ip`, the entry's own conditions.
 const CONDITIONS: usize = 84;
-/// Larger tables are not read.
+/// Maximum size of a table that is read, in bytes.
 const SIZE_MAX: usize = 16 << 20;
 
-/// Whether that chain refuses packets that cross this link, in the calling thread's namespace.
-pub fn forward_refuses(link: &str) -> io::Result<bool> {
-    // To ask for a table makes the kernel create it.
+/// Whether the `FORWARD` chain in the calling thread's namespace blocks the interface `link`.
+pub fn forward_chain_blocks(link: &str) -> io::Result<bool> {
+    // Check for the table first, because querying it would make the kernel create it.
     let tables = std::fs::read_to_string("/proc/thread-self/net/ip_tables_names");
     if !tables.is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
         return Ok(false);
     }
     let mut info = [0; INFO];
     info[..6].copy_from_slice(b"filter");
-    ask(GET_INFO, &mut info)?;
+    get_option(GET_INFO, &mut info)?;
     let size = number(&info, INFO - 4).unwrap_or(0) as usize;
     if size > SIZE_MAX {
         return Ok(false);
@@ -38,15 +38,16 @@ pub fn forward_refuses(link: &str) -> io::Result<bool> {
     let mut table = vec![0; HEAD + size];
     table[..6].copy_from_slice(b"filter");
     table[32..36].copy_from_slice(&(size as u32).to_ne_bytes());
-    ask(GET_ENTRIES, &mut table)?;
-    Ok(refuses(&info, &table[HEAD..], link).unwrap_or(false))
+    get_option(GET_ENTRIES, &mut table)?;
+    Ok(blocks(&info, &table[HEAD..], link).unwrap_or(false))
 }
 
-fn ask(what: i32, answer: &mut [u8]) -> io::Result<()> {
+fn get_option(what: i32, answer: &mut [u8]) -> io::Result<()> {
     let (family, flags) = (AddressFamily::Inet, SockFlag::SOCK_CLOEXEC);
     let socket = socket(family, SockType::Datagram, flags, None)?;
     let mut length = answer.len() as u32;
-    // SAFETY: the pointers and the length describe `answer` and `length`, which live across the call.
+    // SAFETY: the pointers and the length describe `answer` and `length`, which live across the
+    // call.
     let done = unsafe {
         libc::getsockopt(
             socket.as_raw_fd(),
@@ -66,8 +67,9 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// Reads the chain for forwarded packets up to its first refusal of everything, or its policy.
-fn refuses(info: &[u8], entries: &[u8], link: &str) -> Option<bool> {
+/// Scans the `FORWARD` chain up to its first unconditional drop or its policy. Returns whether
+/// that drop applies to `link`; `None` if the table is malformed.
+fn blocks(info: &[u8], entries: &[u8], link: &str) -> Option<bool> {
     const FORWARD: usize = 2;
     let wanted = [link.as_bytes(), &[0]].concat();
     let mut at = number(info, 36 + 4 * FORWARD)? as usize;
@@ -95,10 +97,10 @@ fn refuses(info: &[u8], entries: &[u8], link: &str) -> Option<bool> {
     Some(false)
 }
 
-/// What people read on the node, with what to do about it.
+/// Returns the node status message for a blocking chain, including the commands that fix it.
 pub fn explain(link: &str) -> String {
     format!(
-        "the packet filter of this host drops what containers send and receive \
+        "the firewall of this host drops container traffic \
          (chain FORWARD of iptables-legacy); to let it pass: iptables-legacy -I FORWARD -i {link} -j ACCEPT; \
          iptables-legacy -I FORWARD -o {link} -j ACCEPT"
     )

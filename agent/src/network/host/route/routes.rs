@@ -1,4 +1,4 @@
-//! Routes of the main table, and which way a packet would take.
+//! Adds, removes and looks up routes in the main routing table.
 
 use std::io;
 use std::net::IpAddr;
@@ -11,20 +11,20 @@ use super::super::netlink::{
 };
 use super::Route;
 
-/// A route to be written.
+/// The parameters of a route to add.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NewRoute {
-    /// Number of the link that packets leave by.
+    /// The index of the output interface.
     pub link: u32,
-    /// Where they go.
+    /// The destination subnet.
     pub destination: IpNet,
-    /// `None`: straight onto the link.
+    /// The next hop; `None` = directly connected.
     pub gateway: Option<IpAddr>,
-    /// `None`: the kernel chooses.
+    /// The preferred source address; `None` lets the kernel choose.
     pub source: Option<IpAddr>,
-    /// Largest packet; 0 = the link's.
+    /// The route's MTU in bytes; 0 = that of the interface.
     pub mtu: u32,
-    /// It stands for the route that the kernel makes with an address.
+    /// Whether the route replaces the connected route that the kernel adds with an address.
     pub connected: bool,
 }
 
@@ -37,7 +37,7 @@ fn header(destination: IpNet, protocol: u8, scope: u8) -> [u8; 12] {
 }
 
 impl Route {
-    /// Adds or replaces a route: through `gateway`, or straight onto the link.
+    /// Adds or replaces a route via `gateway`, or a directly connected one.
     pub fn set_route(
         &self,
         link: u32,
@@ -55,7 +55,7 @@ impl Route {
         )
     }
 
-    /// Adds a route. One that is there is replaced, or left as it is.
+    /// Adds a route. An existing route is overwritten only if `replace` is true.
     pub fn write_route(&self, route: NewRoute, replace: bool) -> io::Result<()> {
         const RTAX_MTU: u16 = 2;
         const CONNECTED_IPV6: u32 = 256;
@@ -96,8 +96,9 @@ impl Route {
         }))
     }
 
-    /// Has packets for a subnet refused when no other route is for it, instead of taking the default route; or no longer.
-    pub fn set_dead_end(&self, subnet: IpNet, on: bool) -> io::Result<()> {
+    /// Adds or (`false`) removes a high-metric `unreachable` route, so that packets for `subnet`
+    /// never fall through to the default route.
+    pub fn set_unreachable_route(&self, subnet: IpNet, on: bool) -> io::Result<()> {
         const LAST_RESORT: u32 = 4096;
         let (kind, flags) = if on {
             (libc::RTM_NEWROUTE, ACK | CREATE | REPLACE)
@@ -114,7 +115,7 @@ impl Route {
         }))
     }
 
-    /// Removes a route. Already gone is success.
+    /// Removes a route. Succeeds if it is already gone.
     pub fn remove_route(&self, link: u32, destination: IpNet) -> io::Result<()> {
         ignore_gone(self.call(|request| {
             request
@@ -128,8 +129,8 @@ impl Route {
         }))
     }
 
-    /// The link and the gateway that a packet to this address would take; `None` if it would go nowhere.
-    pub fn way_to(&self, addr: IpAddr) -> Option<(u32, Option<IpAddr>)> {
+    /// Returns the output interface and next hop for `addr` (`ip route get`); `None` if unroutable.
+    pub fn lookup_route(&self, addr: IpAddr) -> Option<(u32, Option<IpAddr>)> {
         let mut request = Request::default();
         request
             .message(libc::RTM_GETROUTE, ACK, &header(addr.into(), 0, 0))

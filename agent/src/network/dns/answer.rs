@@ -1,7 +1,6 @@
-//! What a question about a name is answered with.
+//! Answers DNS queries from the records of a sandbox's networks, or decides to forward them.
 //!
-//! Pure: tables and a question in, an answer out (or that someone else must be asked).
-//! Touches no socket and no clock; never panics on what a container sends.
+//! Pure: uses no socket and no clock, and never panics on input from a container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,18 +9,18 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use super::wire::{NetworkNames, SandboxNames};
+use super::wire::{NetworkRecords, SandboxDns};
 
-/// Seconds that an answer may be kept: tasks come and go, and clients must notice.
+/// The TTL of our records, in seconds. It is short because tasks change often.
 pub const TTL: u32 = 1;
-/// Characters of a task's identifier in its default host name.
+/// Length of the task ID prefix that is a container's default hostname.
 const SHORT: usize = 12;
-/// Without EDNS.
+/// Maximum UDP response size without EDNS, in bytes.
 const UDP_MIN: usize = 512;
-/// Larger ones are cut by somebody's network.
+/// Maximum UDP response size with EDNS, in bytes. Networks often drop larger responses.
 const UDP_MAX: usize = 4096;
 
-/// A network's names, ready for questions. All names are lower-case, without the last dot.
+/// The lookup tables of one network. Names are lowercase and have no trailing dot.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Table {
     forward: BTreeMap<String, BTreeSet<IpAddr>>,
@@ -29,9 +28,9 @@ pub struct Table {
 }
 
 impl Table {
-    /// Works the names out.
+    /// Builds the forward and reverse records of a network.
     #[must_use]
-    pub fn build(network: &NetworkNames) -> Self {
+    pub fn build(network: &NetworkRecords) -> Self {
         let mut table = Self::default();
         let suffix = network.name.to_lowercase();
         let mut add = |name: &str, addrs: &[IpAddr]| {
@@ -72,10 +71,10 @@ impl Table {
         for task in &network.tasks {
             if let Some(service) = name_of.get(task.service.as_str()) {
                 add(
-                    &format!("{service}.{}.{}", task.place, task.id),
+                    &format!("{service}.{}.{}", task.slot, task.id),
                     &[task.addr],
                 );
-                // What a container is called that was given no other host name.
+                // The container's default hostname.
                 add(
                     &task.id.chars().take(SHORT).collect::<String>(),
                     &[task.addr],
@@ -95,7 +94,7 @@ impl Table {
         }
         for task in &network.tasks {
             if let Some(service) = name_of.get(task.service.as_str()) {
-                let name = format!("{service}.{}.{}.{suffix}", task.place, task.id);
+                let name = format!("{service}.{}.{}.{suffix}", task.slot, task.id);
                 table.reverse.insert(task.addr, name);
             } else if let Some(name) = task.aliases.first() {
                 table.reverse.insert(task.addr, format!("{name}.{suffix}"));
@@ -110,22 +109,22 @@ impl Table {
     }
 }
 
-/// What to do with a question.
+/// The decision for one DNS packet.
 #[derive(Debug)]
 pub enum Outcome {
-    /// This is the answer.
+    /// Send this response.
     Answer(Message),
-    /// Not ours: the outside must be asked.
+    /// Forward this query upstream, because the name is not ours.
     Forward(Message),
-    /// Not even a question.
+    /// Drop the packet, which is not a query.
     Ignore,
 }
 
-/// Decides about one packet. `turn` rotates answers with several addresses.
+/// Decides how to handle one DNS packet. `turn` rotates responses that have several addresses.
 #[must_use]
 pub fn decide<'a>(
     packet: &[u8],
-    sandbox: &SandboxNames,
+    sandbox: &SandboxDns,
     tables: impl IntoIterator<Item = &'a Table>,
     turn: usize,
 ) -> Outcome {
@@ -133,7 +132,7 @@ pub fn decide<'a>(
         Ok(message) if message.metadata.message_type == MessageType::Query => message,
         Ok(_) => return Outcome::Ignore,
         Err(_) => {
-            // What has a header gets an answer; what claims to be one does not.
+            // Reply FORMERR if the packet has a full header and is not marked as a response.
             return match packet {
                 [a, b, flags, ..] if packet.len() >= 12 && flags & 0x80 == 0 => {
                     Outcome::Answer(Message::error_msg(
@@ -152,7 +151,7 @@ pub fn decide<'a>(
         return Outcome::Answer(answer);
     }
     let [question] = query.queries.as_slice() else {
-        // Not repeated: nobody knows how long they are.
+        // Do not echo the questions: they could exceed the response size limit.
         let mut answer = respond(&query, ResponseCode::FormErr);
         answer.queries.clear();
         return Outcome::Answer(answer);
@@ -180,7 +179,7 @@ pub fn decide<'a>(
         RecordType::AAAA => addr.is_ipv6(),
         kind => kind == RecordType::ANY,
     };
-    // A name that is known may have no address of that kind.
+    // A known name without an address of this type gets an empty response.
     let Some(mut addrs) = forward(name, sandbox, &tables, wanted) else {
         return Outcome::Forward(query);
     };
@@ -196,10 +195,11 @@ pub fn decide<'a>(
     Outcome::Answer(answer)
 }
 
-/// The wanted addresses of a name; `None`: not known here. The first network that knows it counts.
+/// Returns a name's addresses that pass `wanted`, from the first network that has the name.
+/// Returns `None` if the name is unknown.
 fn forward(
     name: &str,
-    sandbox: &SandboxNames,
+    sandbox: &SandboxDns,
     tables: &[&Table],
     wanted: impl Fn(&IpAddr) -> bool,
 ) -> Option<Vec<IpAddr>> {
@@ -213,7 +213,7 @@ fn forward(
     }
     let mut own = sandbox.own.iter();
     match own.any(|own| own.eq_ignore_ascii_case(name)) {
-        // Also before others are told that it is there.
+        // A container resolves its own name even before it appears in the network's table.
         true => {
             let addrs = sandbox.addrs.iter().copied();
             Some(addrs.filter(wanted).take(1).collect())
@@ -222,7 +222,7 @@ fn forward(
     }
 }
 
-fn reverse(question: &Query, sandbox: &SandboxNames, tables: &[&Table]) -> Option<Name> {
+fn reverse(question: &Query, sandbox: &SandboxDns, tables: &[&Table]) -> Option<Name> {
     let net = question.name().parse_arpa_name().ok()?;
     let addr = net.addr();
     if net.prefix_len() < net.max_prefix_len() {
@@ -243,7 +243,7 @@ fn reverse(question: &Query, sandbox: &SandboxNames, tables: &[&Table]) -> Optio
     Some(name)
 }
 
-/// An answer without records yet.
+/// Creates a response to `query` with no records.
 #[must_use]
 pub fn respond(query: &Message, code: ResponseCode) -> Message {
     let mut answer = Message::response(query.metadata.id, query.metadata.op_code);
@@ -259,13 +259,13 @@ pub fn respond(query: &Message, code: ResponseCode) -> Message {
     answer
 }
 
-/// The bytes of an answer. Over UDP (`limit`) what does not fit is left out, and marked as such.
+/// Encodes a response. With a UDP `limit`, drops answers that do not fit and sets the TC flag.
 #[must_use]
 pub fn encode(mut answer: Message, limit: Option<usize>) -> Option<Vec<u8>> {
     let mut bytes = answer.to_vec().ok()?;
     if let Some(limit) = limit {
         if bytes.len() > limit {
-            // Help that nobody has asked for.
+            // Drop the optional sections first.
             answer.authorities.clear();
             answer.additionals.clear();
             bytes = answer.to_vec().ok()?;
@@ -281,10 +281,10 @@ pub fn encode(mut answer: Message, limit: Option<usize>) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// How large an answer the asker takes over UDP.
+/// Returns the largest UDP response that the client accepts, in bytes.
 #[must_use]
 pub fn udp_limit(packet: &[u8]) -> usize {
-    // Without additional records it has no EDNS, and need not be read twice.
+    // A query without additional records has no EDNS, so skip parsing it.
     if packet.get(10..12) == Some(&[0, 0]) {
         return UDP_MIN;
     }
@@ -300,7 +300,7 @@ pub fn udp_limit(packet: &[u8]) -> usize {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::wire::{ServiceNames, TaskNames};
+    use super::super::wire::{ServiceRecord, TaskRecord};
     use super::*;
 
     fn addr(last: u8) -> IpAddr {
@@ -308,18 +308,18 @@ mod tests {
     }
 
     fn network(vip: Option<IpAddr>) -> Table {
-        let task = |n: u8, ready| TaskNames {
+        let task = |n: u8, ready| TaskRecord {
             id: format!("task{n}"),
             service: "s1".into(),
-            place: n.to_string(),
+            slot: n.to_string(),
             addr: addr(10 + n),
             aliases: vec![],
             ready,
         };
-        Table::build(&NetworkNames {
+        Table::build(&NetworkRecords {
             id: "n1".into(),
             name: "back".into(),
-            services: vec![ServiceNames {
+            services: vec![ServiceRecord {
                 id: "s1".into(),
                 names: vec!["Web".into(), "www".into()],
                 vip,
@@ -328,8 +328,8 @@ mod tests {
         })
     }
 
-    fn sandbox() -> SandboxNames {
-        SandboxNames {
+    fn sandbox() -> SandboxDns {
+        SandboxDns {
             id: "t".into(),
             netns: "/x".into(),
             networks: vec!["n1".into()],
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_answers_with_its_virtual_address_under_all_its_names() {
+    fn all_names_of_a_service_resolve_to_its_vip() {
         let table = network(Some(addr(2)));
         for name in ["web", "WEB.", "www", "web.back", "www.back."] {
             assert_eq!(ask(&table, name), Some(vec![addr(2)]), "{name}");
@@ -371,20 +371,20 @@ mod tests {
     }
 
     #[test]
-    fn who_is_linked_to_another_has_a_name_of_its_own_for_it() {
+    fn a_link_alias_resolves_to_its_target() {
         let table = network(Some(addr(2)));
         assert_eq!(ask(&table, "database"), Some(vec![addr(2)]));
         assert_eq!(ask(&Table::default(), "database"), None);
     }
 
     #[test]
-    fn without_virtual_address_the_ready_tasks_answer() {
+    fn a_service_without_a_vip_resolves_to_its_ready_tasks() {
         let table = network(None);
         assert_eq!(ask(&table, "web"), Some(vec![addr(11), addr(12)]));
     }
 
     #[test]
-    fn the_ready_tasks_answer_to_the_tasks_name() {
+    fn the_tasks_prefix_resolves_to_the_ready_tasks() {
         let table = network(Some(addr(2)));
         for name in ["tasks.web", "tasks.www.back."] {
             assert_eq!(ask(&table, name), Some(vec![addr(11), addr(12)]), "{name}");
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_known_name_has_no_other_kind_of_address() {
+    fn a_known_name_without_the_record_type_gets_an_empty_response() {
         let table = network(Some(addr(2)));
         let outcome = decide(&question("web", RecordType::AAAA), &sandbox(), [&table], 0);
         let Outcome::Answer(answer) = outcome else {
@@ -412,20 +412,20 @@ mod tests {
     }
 
     #[test]
-    fn names_have_addresses_of_both_kinds() {
+    fn names_resolve_to_a_and_aaaa_records() {
         let six = |last: u8| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, u16::from(last)]);
-        let tasks = [addr(11), six(11)].map(|addr| TaskNames {
+        let tasks = [addr(11), six(11)].map(|addr| TaskRecord {
             id: "t".into(),
             service: "s1".into(),
-            place: "1".into(),
+            slot: "1".into(),
             addr,
             aliases: vec![],
             ready: true,
         });
-        let table = Table::build(&NetworkNames {
+        let table = Table::build(&NetworkRecords {
             id: "n1".into(),
             name: "back".into(),
-            services: vec![ServiceNames {
+            services: vec![ServiceRecord {
                 id: "s1".into(),
                 names: vec!["web".into()],
                 vip: Some(six(2)),
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn other_names_are_somebody_elses() {
+    fn unknown_names_are_forwarded() {
         let table = network(None);
         for name in ["example.com", "webx", "1.1.0.10.in-addr.arpa"] {
             assert_eq!(ask(&table, name), None, "{name}");
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_have_names() {
+    fn reverse_lookups_return_ptr_records() {
         let table = network(Some(addr(2)));
         for (addr, name) in [
             ("2.1.0.10.in-addr.arpa.", "web.back."),
@@ -471,15 +471,15 @@ mod tests {
     }
 
     #[test]
-    fn a_persons_container_is_found_by_all_its_names_and_by_its_address() {
-        let table = Table::build(&NetworkNames {
+    fn a_standalone_container_has_forward_and_reverse_records() {
+        let table = Table::build(&NetworkRecords {
             id: "n1".into(),
             name: "mynet".into(),
             services: vec![],
-            tasks: vec![TaskNames {
+            tasks: vec![TaskRecord {
                 id: "c1".into(),
                 service: String::new(),
-                place: String::new(),
+                slot: String::new(),
                 addr: addr(7),
                 aliases: vec!["db".into(), "0123456789ab".into(), "store".into()],
                 ready: true,
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_take_turns() {
+    fn answers_rotate_round_robin() {
         let table = network(None);
         let first = |turn| match decide(&question("web", RecordType::A), &sandbox(), [&table], turn)
         {
@@ -503,21 +503,21 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_left_out_and_marked() {
+    fn an_oversized_udp_response_is_truncated_and_flagged() {
         let tasks = (0..200)
-            .map(|n| TaskNames {
+            .map(|n| TaskRecord {
                 id: format!("t{n}"),
                 service: "s1".into(),
-                place: n.to_string(),
+                slot: n.to_string(),
                 addr: addr(n),
                 aliases: vec![],
                 ready: true,
             })
             .collect();
-        let table = Table::build(&NetworkNames {
+        let table = Table::build(&NetworkRecords {
             id: "n".into(),
             name: "back".into(),
-            services: vec![ServiceNames {
+            services: vec![ServiceRecord {
                 id: "s1".into(),
                 names: vec!["web".into()],
                 vip: None,
@@ -539,7 +539,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_packet_is_survived(packet in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn an_arbitrary_packet_causes_no_panic(packet in proptest::collection::vec(any::<u8>(), 0..80)) {
             let table = network(None);
             let _ = udp_limit(&packet);
             if let Outcome::Answer(answer) = decide(&packet, &sandbox(), [&table], 7) {
@@ -548,7 +548,7 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_question_is_survived(at in 0usize..40, value: u8) {
+        fn a_corrupted_query_causes_no_panic(at in 0usize..40, value: u8) {
             let table = network(None);
             let mut packet = question("tasks.web.back", RecordType::A);
             let at = at % packet.len();

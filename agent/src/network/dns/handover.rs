@@ -1,7 +1,7 @@
-//! The sockets of a name server go to the one that replaces it, so that no question is lost in between.
+//! Hands a DNS server's sockets over to its replacement, so that no query is lost.
 //!
-//! Questions wait in a socket for as long as somebody has it open. The agent takes copies before it ends the old
-//! process, and the new one inherits them.
+//! Queries stay queued while any process has the socket open. The agent duplicates the sockets
+//! before it kills the old process, and the new process inherits them.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,10 +14,10 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{SocketType, getpeername, getsockname, sockopt};
 use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 
-use super::super::lb::{NAMES_ADDR, NAMES_PORT};
+use super::super::lb::{DNS_ADDR, DNS_PORT};
 use crate::process::Handle;
 
-/// Copies of the sockets at which a process answers questions.
+/// Duplicates the DNS listening sockets of a process.
 pub fn sockets_of(pid: i32, process: &Handle) -> io::Result<Vec<OwnedFd>> {
     let mut sockets = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
@@ -31,9 +31,9 @@ pub fn sockets_of(pid: i32, process: &Handle) -> io::Result<Vec<OwnedFd>> {
         let Some(number) = number.filter(|_| is_socket) else {
             continue;
         };
-        // One that has been closed since is no loss.
+        // Skip descriptors that were closed in the meantime.
         if let Ok(socket) = pidfd_getfd(process, number, PidfdGetfdFlags::empty())
-            && answers_questions(&socket)
+            && is_dns_listener(&socket)
         {
             sockets.push(socket);
         }
@@ -41,14 +41,14 @@ pub fn sockets_of(pid: i32, process: &Handle) -> io::Result<Vec<OwnedFd>> {
     Ok(sockets)
 }
 
-/// Connections of clients have the same address, and a peer.
-fn answers_questions(socket: &OwnedFd) -> bool {
+/// Whether this is a DNS listening socket. Client connections have the same address, but a peer.
+fn is_dns_listener(socket: &OwnedFd) -> bool {
     let at = getsockname(socket).ok();
     let at = at.and_then(|addr| SocketAddr::try_from(addr).ok());
-    at == Some(SocketAddr::new(NAMES_ADDR, NAMES_PORT)) && getpeername(socket).is_err()
+    at == Some(SocketAddr::new(DNS_ADDR, DNS_PORT)) && getpeername(socket).is_err()
 }
 
-/// Sockets for questions, by the inode of their namespace: that for packets, and that for connections.
+/// Inherited UDP and TCP listening sockets, by the inode of their network namespace.
 #[derive(Debug, Default)]
 pub struct Inherited {
     udp: HashMap<u64, OwnedFd>,
@@ -56,14 +56,14 @@ pub struct Inherited {
 }
 
 impl Inherited {
-    /// Takes in the descriptors that this process was started with.
+    /// Takes ownership of descriptors that this process inherited.
     ///
     /// # Safety
-    /// Each is open and belongs to nobody else.
-    pub unsafe fn take_in(numbers: &[RawFd]) -> io::Result<Self> {
+    /// Each descriptor must be open and have no other owner.
+    pub unsafe fn from_raw_fds(numbers: &[RawFd]) -> io::Result<Self> {
         let mut inherited = Self::default();
         for number in numbers {
-            // SAFETY: as the caller promises.
+            // SAFETY: guaranteed by the caller.
             let socket = unsafe { OwnedFd::from_raw_fd(*number) };
             fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
             let inode = namespace_of(&socket)?;
@@ -75,21 +75,21 @@ impl Inherited {
         Ok(inherited)
     }
 
-    /// The two sockets of a namespace, if there are both.
+    /// Takes the UDP and TCP sockets of a namespace, if both were inherited.
     pub fn of(&mut self, inode: u64) -> Option<(std::net::UdpSocket, std::net::TcpListener)> {
         let (udp, tcp) = (self.udp.remove(&inode), self.tcp.remove(&inode));
         Some((udp?.into(), tcp?.into()))
     }
 }
 
-/// The inode of the network namespace that a socket belongs to.
+/// Returns the inode of a socket's network namespace.
 fn namespace_of(socket: &OwnedFd) -> io::Result<u64> {
     // SAFETY: the call takes no argument, and returns a new descriptor or -1.
     let namespace = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCGSKNS) };
     if namespace < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: it was just made for us.
+    // SAFETY: the kernel just returned this descriptor, so it has no other owner.
     let namespace = unsafe { OwnedFd::from_raw_fd(namespace) };
     Ok(fs::File::from(namespace).metadata()?.ino())
 }
@@ -102,13 +102,13 @@ mod tests {
 
     #[test]
     #[ignore = "needs root"]
-    fn questions_that_wait_are_read_by_the_next_server() {
-        let at = (NAMES_ADDR, NAMES_PORT);
+    fn queued_queries_are_read_by_the_next_server() {
+        let at = (DNS_ADDR, DNS_PORT);
         let udp = std::net::UdpSocket::bind(at).unwrap();
         let tcp = std::net::TcpListener::bind(at).unwrap();
         let client = std::net::TcpStream::connect(at).unwrap();
         let (_served, _) = tcp.accept().unwrap();
-        let asker = std::net::UdpSocket::bind((NAMES_ADDR, 0)).unwrap();
+        let asker = std::net::UdpSocket::bind((DNS_ADDR, 0)).unwrap();
         asker.send_to(b"question", at).unwrap();
 
         let own = i32::try_from(std::process::id()).unwrap();
@@ -117,8 +117,8 @@ mod tests {
         assert_eq!(sockets.len(), 2, "not the connection");
         drop((udp, tcp, client));
         let numbers: Vec<RawFd> = sockets.into_iter().map(OwnedFd::into_raw_fd).collect();
-        // SAFETY: they were just given up.
-        let mut inherited = unsafe { Inherited::take_in(&numbers) }.unwrap();
+        // SAFETY: `into_raw_fd` just released these descriptors.
+        let mut inherited = unsafe { Inherited::from_raw_fds(&numbers) }.unwrap();
 
         let inode = fs::metadata("/proc/self/ns/net").unwrap().ino();
         assert!(inherited.of(inode + 1).is_none());

@@ -1,8 +1,10 @@
-//! Small programs at the ports of a network's bridge. They hand a frame straight to the link that it is for, and on a
-//! network with a policy they drop what a container sends under another's address.
+//! The eBPF fast path: tc programs on the ports of an overlay bridge.
 //!
-//! Their map is a copy of what the bridge has been told. A frame that it does not know takes the bridge, so a missing entry,
-//! or a kernel without such programs, costs speed only.
+//! They redirect each frame straight to its destination port. On a network with a policy, they also
+//! drop container frames with a spoofed source address.
+//!
+//! Their map mirrors the bridge's FDB. Frames for unknown destinations fall back to the bridge, so
+//! a missing entry only costs speed. So does a kernel without eBPF, unless there is a policy.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,11 +16,12 @@ use super::host::family::octets;
 use super::host::route::{Mac, Route};
 use crate::bpf::{self, CLASSIFIER, Map, Register, instruction};
 
-/// Entries of the map; it takes 16 bytes for each from the start.
-const STATIONS_MAX: u32 = 8192;
+/// Capacity of the map. The kernel preallocates 16 bytes per entry.
+const ENTRIES_MAX: u32 = 8192;
 
-/// Before Linux 6.7 a container's link does not count what is handed straight into it, and `stats` would show nothing.
-static MAY_ENTER: LazyLock<bool> = LazyLock::new(|| {
+/// Whether to use `bpf_redirect_peer`. Before Linux 6.7 it bypasses the container's interface
+/// counters, so `stats` would show no traffic.
+static USE_REDIRECT_PEER: LazyLock<bool> = LazyLock::new(|| {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     release
         .split(['.', '-'])
@@ -26,31 +29,31 @@ static MAY_ENTER: LazyLock<bool> = LazyLock::new(|| {
         .ge([6, 7])
 });
 
-/// The programs of one network.
+/// The fast path of one network.
 #[derive(Debug)]
-pub struct Shortcut {
+pub struct FastPath {
     map: Option<Map>,
     ports: HashMap<Mac, u32>,
 }
 
-impl Shortcut {
-    /// One that knows nobody yet.
+impl FastPath {
+    /// Creates a fast path with an empty map.
     pub fn new() -> Self {
-        let map = Map::new(STATIONS_MAX)
-            .inspect_err(|error| tracing::warn!(%error, "no BPF: frames take the bridge"));
+        let map = Map::new(ENTRIES_MAX)
+            .inspect_err(|error| tracing::warn!(%error, "eBPF fast path unavailable; using the bridge"));
         Self {
             map: map.ok(),
             ports: HashMap::new(),
         }
     }
 
-    /// Frames for `mac` go to this port: a container's (`near`), or a VXLAN device.
-    pub fn set(&mut self, mac: Mac, port: u32, near: bool) {
+    /// Maps `mac` to `port`, which is a local container's veth (`is_local`) or a VXLAN device.
+    pub fn set(&mut self, mac: Mac, port: u32, is_local: bool) {
         self.ports.insert(mac, port);
-        self.write(mac, Some([port, near.into()]));
+        self.write(mac, Some([port, is_local.into()]));
     }
 
-    /// Takes it back, if it is behind that port.
+    /// Removes the entry for `mac` if it points to `port`.
     pub fn remove(&mut self, mac: Mac, port: u32) {
         if self.ports.get(&mac) == Some(&port) {
             self.ports.remove(&mac);
@@ -66,38 +69,39 @@ impl Shortcut {
         if let Some(map) = &self.map
             && map.set(key, value).is_err()
         {
-            // Better none than an old one.
+            // A missing entry is safer than a stale one.
             let _ = map.set(key, None);
         }
     }
 
-    /// Puts a program at a port: a container's (`near`), or a VXLAN device. `only`: the addresses that may send there.
+    /// Attaches a program to `port`, which is a local container's veth (`is_local`) or a VXLAN
+    /// device. If `only` is set, frames with any other source address are dropped.
     ///
     /// # Errors
-    /// Senders are to be checked, and the kernel cannot.
+    /// Fails if `only` is set and the kernel cannot load or attach the program.
     pub fn attach(
         &self,
         route: &Route,
         port: u32,
-        near: bool,
+        is_local: bool,
         only: Option<&[IpAddr]>,
     ) -> io::Result<()> {
         let mut program = vec![instruction(COPY, FRAME, 1, 0, 0)];
         if let Some(addrs) = only {
             program.extend(drop_unless(
-                &addrs.iter().copied().flat_map(honest).collect::<Vec<_>>(),
+                &addrs.iter().copied().flat_map(allowed_frames).collect::<Vec<_>>(),
             ));
         }
         program.extend(
             self.map
                 .as_ref()
-                .map_or_else(|| end(TO_BRIDGE).to_vec(), |map| hand_over(map, near)),
+                .map_or_else(|| end(TO_BRIDGE).to_vec(), |map| redirect(map, is_local)),
         );
         match bpf::load(CLASSIFIER, &program)
             .and_then(|loaded| route.filter(port, true, loaded.as_fd()))
         {
             Err(error) if only.is_none() => {
-                tracing::debug!(%error, "frames of this port take the bridge");
+                tracing::debug!(%error, "cannot attach the eBPF fast path; this port uses the bridge");
                 Ok(())
             }
             done => done,
@@ -105,12 +109,12 @@ impl Shortcut {
     }
 }
 
-/// Where the instructions that read a frame expect it.
+/// The register in which the packet-load instructions expect the context.
 const FRAME: Register = 6;
 const ENTRY: Register = 7;
 const STACK: Register = 10;
 
-// Instructions. Those that read from the frame put a number into register 0.
+// Opcodes. The `READ_*` instructions load frame bytes into register 0.
 const READ_4: u8 = 0x20;
 const READ_2: u8 = 0x28;
 const READ_1: u8 = 0x30;
@@ -125,25 +129,26 @@ const SKIP_UNLESS_IS: u8 = 0x56;
 const CALL: u8 = 0x85;
 const EXIT: u8 = 0x95;
 
-// Functions of the kernel.
+// eBPF helper function IDs.
 const LOOK_UP: i32 = 1;
 const REDIRECT: i32 = 23;
 const CHANGE_TYPE: i32 = 32;
 const REDIRECT_PEER: i32 = 155;
 
-// What a program answers.
+// tc verdicts: `TC_ACT_OK` and `TC_ACT_SHOT`.
 const TO_BRIDGE: i32 = 0;
 const DROP: i32 = 2;
 
-fn end(answer: i32) -> [u64; 2] {
+fn end(verdict: i32) -> [u64; 2] {
     [
-        instruction(SET, 0, 0, 0, answer),
+        instruction(SET, 0, 0, 0, verdict),
         instruction(EXIT, 0, 0, 0, 0),
     ]
 }
 
-/// Looks the frame's destination up, and sends it there. What has come from another node never goes to a third.
-fn hand_over(map: &Map, near: bool) -> Vec<u64> {
+/// Returns the code that looks up the destination MAC address and redirects the frame. A frame from
+/// another node is never relayed to a third node.
+fn redirect(map: &Map, is_local: bool) -> Vec<u64> {
     let send = |function| {
         vec![
             instruction(LOAD, 1, ENTRY, 0, 0),
@@ -152,7 +157,7 @@ fn hand_over(map: &Map, near: bool) -> Vec<u64> {
             instruction(EXIT, 0, 0, 0, 0),
         ]
     };
-    let to_far = if near {
+    let to_remote = if is_local {
         send(REDIRECT)
     } else {
         end(DROP).to_vec()
@@ -174,27 +179,27 @@ fn hand_over(map: &Map, near: bool) -> Vec<u64> {
         &end(TO_BRIDGE),
         &[
             instruction(COPY, ENTRY, 0, 0, 0),
-            // Whether it is near.
+            // Load the entry's `is_local` flag.
             instruction(LOAD, 0, ENTRY, 4, 0),
-            instruction(SKIP_UNLESS_IS, 0, 0, to_far.len() as i16, 0),
+            instruction(SKIP_UNLESS_IS, 0, 0, to_remote.len() as i16, 0),
         ],
-        &to_far,
-        // This port has marked it as somebody else's, and the container would drop it.
+        &to_remote,
+        // This port marked the frame `PACKET_OTHERHOST`, which the container would drop.
         &[
             instruction(COPY, 1, FRAME, 0, 0),
             instruction(SET, 2, 0, 0, libc::PACKET_HOST.into()),
             instruction(CALL, 0, 0, 0, CHANGE_TYPE),
         ],
-        &send(if *MAY_ENTER { REDIRECT_PEER } else { REDIRECT }),
+        &send(if *USE_REDIRECT_PEER { REDIRECT_PEER } else { REDIRECT }),
     ]
     .concat()
 }
 
-/// Bytes that a frame has at offsets.
+/// The expected bytes of a frame, by offset.
 type Pattern = Vec<(i32, Vec<u8>)>;
 
-/// The frames in which the holder of an address speaks for itself only.
-fn honest(addr: IpAddr) -> Vec<Pattern> {
+/// Returns the patterns of the frames that the owner of `addr` may send without spoofing.
+fn allowed_frames(addr: IpAddr) -> Vec<Pattern> {
     let kind = |kind: i32| (12, (kind as u16).to_be_bytes().to_vec());
     if addr.is_ipv4() {
         return vec![
@@ -222,16 +227,18 @@ fn honest(addr: IpAddr) -> Vec<Pattern> {
     let mut all = protocols
         .map(|protocol| from(octets(addr), protocol))
         .to_vec();
-    // Errors, ping and its answer.
+    // ICMPv6 errors, echo request, echo reply and neighbour solicitation.
     all.extend([1, 2, 3, 4, 128, 129, SOLICITATION].map(|kind| icmp(octets(addr), kind)));
     all.push(icmp(vec![0xfe, 0x80], SOLICITATION));
     all.push([icmp(octets(addr), ADVERTISEMENT), vec![(62, octets(addr))]].concat());
     all
 }
 
-/// Goes on if the frame fits one of the patterns. It is written from its end, so that each jump knows how far it goes.
+/// Returns code that drops the frame unless it matches a pattern. The code is generated backwards,
+/// so that each jump distance is known.
 ///
-/// A read beyond the frame's end hands it to the bridge. Such a frame is too short for its protocol, and its receiver drops it.
+/// A read past the end of the frame passes it to the bridge. Such a frame is too short for its
+/// protocol, so the receiver drops it.
 fn drop_unless(patterns: &[Pattern]) -> Vec<u64> {
     patterns.iter().rfold(end(DROP).to_vec(), |rest, pattern| {
         let mut test = vec![instruction(SKIP, 0, 0, rest.len() as i16, 0)];

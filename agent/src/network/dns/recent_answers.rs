@@ -1,4 +1,4 @@
-//! Which addresses clients may still know, because they were in an answer a moment ago.
+//! Tracks recently returned addresses, to know how long clients may still have them cached.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
 
-use super::wire::NetworkNames;
+use super::wire::NetworkRecords;
 use crate::timing::NAME_REMEMBERED;
 
-/// When each address was last in an answer.
+/// The time at which each address last appeared in a response.
 #[derive(Debug, Default)]
-pub(super) struct Given(HashMap<IpAddr, Instant>);
+pub(super) struct RecentAnswers(HashMap<IpAddr, Instant>);
 
-impl Given {
-    /// Notes the addresses of an answer.
+impl RecentAnswers {
+    /// Records the addresses in a response.
     pub(super) fn note(&mut self, answer: &Message, now: Instant) {
         let addrs = answer
             .answers
@@ -28,16 +28,17 @@ impl Given {
         self.0.extend(addrs.map(|addr| (addr, now)));
     }
 
-    /// For how long from now on a client may use the address of a task that `new` has taken out of the answers.
-    pub(super) fn remembered(
+    /// Returns how much longer a client may use the address of a task that is ready in `old` but
+    /// not in `new`.
+    pub(super) fn cache_lifetime(
         &mut self,
-        old: &NetworkNames,
-        new: &NetworkNames,
+        old: &NetworkRecords,
+        new: &NetworkRecords,
         now: Instant,
     ) -> Duration {
         let left = |at: &Instant| (*at + NAME_REMEMBERED).saturating_duration_since(now);
         self.0.retain(|_, at| !left(at).is_zero());
-        let ready = |names: &NetworkNames| -> HashSet<IpAddr> {
+        let ready = |names: &NetworkRecords| -> HashSet<IpAddr> {
             let tasks = names.tasks.iter().filter(|task| task.ready);
             tasks.map(|task| task.addr).collect()
         };
@@ -53,44 +54,44 @@ mod tests {
     use hickory_proto::op::{MessageType, OpCode};
     use hickory_proto::rr::{Name, Record};
 
-    use super::super::wire::TaskNames;
+    use super::super::wire::TaskRecord;
     use super::*;
 
     fn addr(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
     }
 
-    fn names(ready: &[u8]) -> NetworkNames {
-        let task = |last: &u8| TaskNames {
+    fn names(ready: &[u8]) -> NetworkRecords {
+        let task = |last: &u8| TaskRecord {
             id: last.to_string(),
             service: "web".into(),
-            place: last.to_string(),
+            slot: last.to_string(),
             addr: addr(*last),
             aliases: Vec::new(),
             ready: true,
         };
-        NetworkNames {
+        NetworkRecords {
             tasks: ready.iter().map(task).collect(),
-            ..NetworkNames::default()
+            ..NetworkRecords::default()
         }
     }
 
     #[test]
-    fn only_who_was_named_a_moment_ago_and_no_longer_is_has_to_wait() {
+    fn only_a_recently_returned_and_withdrawn_address_causes_a_wait() {
         let start = Instant::now();
         let after = |millis| start + Duration::from_millis(millis);
-        let mut given = Given::default();
+        let mut recent = RecentAnswers::default();
         let mut answer = Message::new(1, MessageType::Response, OpCode::Query);
         answer.add_answer(Record::from_rdata(Name::root(), 1, addr(2).into()));
-        given.note(&answer, start);
+        recent.note(&answer, start);
         let (both, first) = (names(&[1, 2]), names(&[1]));
         assert_eq!(
-            given.remembered(&both, &names(&[2]), after(0)),
+            recent.cache_lifetime(&both, &names(&[2]), after(0)),
             Duration::ZERO
         );
-        let left = given.remembered(&both, &first, after(200));
+        let left = recent.cache_lifetime(&both, &first, after(200));
         assert_eq!(left, NAME_REMEMBERED - Duration::from_millis(200));
-        assert_eq!(given.remembered(&both, &first, after(1200)), Duration::ZERO);
-        assert!(given.0.is_empty(), "old ones are dropped");
+        assert_eq!(recent.cache_lifetime(&both, &first, after(1200)), Duration::ZERO);
+        assert!(recent.0.is_empty(), "old ones are dropped");
     }
 }

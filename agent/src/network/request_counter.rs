@@ -1,7 +1,8 @@
-//! Counts the requests that reach a container, in its own network namespace, whatever their protocol.
+//! Counts the requests that reach a container, with nftables counters in its network namespace.
 //!
-//! A request is what a caller writes at once: a TCP segment with the flag PSH, or a datagram. So requests on a connection
-//! that is kept open count too. Answers to the container's own calls do not: they come to the ports that the kernel picks.
+//! A request is one write by a client: a TCP segment with the PSH flag, or a UDP datagram. So
+//! requests on keep-alive connections count too, whatever the application protocol. Responses to
+//! the container's outbound requests do not count, because they arrive on ephemeral ports.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,11 +16,11 @@ use super::host::netns::run_in;
 use super::host::nft::{Batch, Hook, Nft, TYPE_PROTO_PORT};
 
 const TABLE: &str = "swarm-requests";
-/// Of its chain, and of its counters.
+/// The name of the chain and of the counter set.
 const NAME: &str = "requests";
-/// Below `ip_local_port_range`.
+/// The ports that are counted: those below the default `ip_local_port_range`.
 const SERVED: RangeInclusive<u16> = 1..=32767;
-/// Ports with a counter, and for how long one stays that is not used.
+/// Maximum number of port counters. A counter expires after [`IDLE_MAX`] without requests.
 const PORTS_MAX: u32 = 1024;
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 
@@ -27,7 +28,7 @@ fn rules(family: Family) -> Batch {
     let mut batch = Batch::of(family, TABLE);
     batch.add_table();
     batch.add_counters(NAME, (TYPE_PROTO_PORT, 8), PORTS_MAX, IDLE_MAX);
-    // After the network's policy: what that refuses is no request.
+    // Run after the network policy, so that denied packets are not counted.
     batch.add_chain(
         NAME,
         Some(Hook {
@@ -54,11 +55,12 @@ fn rules(family: Family) -> Batch {
     batch
 }
 
-/// Requests to the network of this process since the first call. Blocking. The counters go with the namespace.
+/// Returns the number of requests to the network namespace of `pid` since the first call. Blocks.
+/// The counters are removed with the namespace.
 pub(crate) fn count(pid: i32) -> io::Result<u64> {
     let netns = File::open(format!("/proc/{pid}/ns/net"))?;
     if netns.metadata()?.ino() == fs::metadata("/proc/self/ns/net")?.ino() {
-        return Err(io::Error::other("it is on the host's network"));
+        return Err(io::Error::other("the container uses host networking"));
     }
     let nft = run_in(Some(netns.as_fd()), Nft::open)?;
     let of = |family, number| -> io::Result<u64> {

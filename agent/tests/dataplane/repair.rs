@@ -1,4 +1,4 @@
-//! Hosts that are not ours alone: firewalls, other programs, neighbours on the LAN.
+//! Isolation and repair on hosts shared with firewalls, other programs and LAN neighbours.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::fd::AsRawFd;
@@ -31,18 +31,18 @@ async fn published() -> (Lab, Sandbox) {
     (lab, one)
 }
 
-/// In and out.
+/// Whether both the published port and egress work.
 fn works(lab: &Lab, one: &Sandbox) -> bool {
     let is = |netns: &Path, addr: &str, text: &str| fetch(netns, addr).is_ok_and(|t| t == text);
     is(&lab.switch(), "192.0.2.1:8080", "one") && is(&one.netns, "192.0.2.254:7000", "outside")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_outside_reaches_what_is_not_published_whatever_his_routes() {
+async fn external_hosts_reach_only_published_ports_despite_their_routes() {
     let (lab, one) = published().await;
     serve(&lab.netns(1), 9000, "for containers");
     let Some(IpAddr::V4(addr)) = one.gateway_addr else {
-        panic!("no way out");
+        panic!("no gateway address");
     };
     let name = &lab.name;
     run(&format!(
@@ -61,7 +61,7 @@ async fn nobody_outside_reaches_what_is_not_published_whatever_his_routes() {
         let answer = fetch(&lab.switch(), &format!("{target}:{port}"));
         assert!(answer.is_err(), "{target}:{port} says {answer:?}");
     }
-    // Containers do.
+    // Containers can reach the host's address on the bridge.
     assert_eq!(
         fetch(&one.netns, "172.18.0.1:9000").unwrap(),
         "for containers"
@@ -70,7 +70,7 @@ async fn nobody_outside_reaches_what_is_not_published_whatever_his_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_again_within_its_process_cuts_nobody_off() {
+async fn a_second_reconcile_in_one_process_keeps_the_interfaces() {
     let lab = Lab::new(1).await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);
@@ -84,7 +84,7 @@ async fn a_node_that_starts_again_within_its_process_cuts_nobody_off() {
     let before = links();
     assert!(before.1.contains("swg"), "{before:?}");
     lab.hosts[0].reconcile(vec![wanted]).await.unwrap();
-    assert_eq!(links(), before, "a link was made anew");
+    assert_eq!(links(), before, "an interface was recreated");
     lab.end().await;
 }
 
@@ -123,7 +123,7 @@ async fn virtual_machines_on_a_bridge_of_the_host_reach_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_host_is_a_router_only_if_somebody_else_wants_that() {
+async fn the_host_is_a_router_only_if_ip_forward_is_enabled() {
     let (lab, one) = published().await;
     let name = &lab.name;
     // A second network behind the host.
@@ -160,7 +160,7 @@ async fn the_host_is_a_router_only_if_somebody_else_wants_that() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_remove_from_the_host_is_put_back() {
+async fn external_changes_to_the_host_are_repaired() {
     let (lab, one) = published().await;
     let host = lab.netns(1);
     let state = || {
@@ -202,12 +202,12 @@ async fn what_others_remove_from_the_host_is_put_back() {
         assert!(done, "{damage}: {text}");
         eventually(damage, || {
             let now = state();
-            // For whoever reads why it failed.
+            // Printed to help diagnose a failure.
             println!("{damage}: {now:#?} {:?}", lab.hosts[0].problems().borrow());
             now == before && works(&lab, &one)
         });
     }
-    // The namespace's file: whoever enters the container's network needs it.
+    // The namespace file is restored too; entering the container's network needs it.
     let file = one.netns.display();
     run(&format!("umount -l {file}; rm {file}"));
     eventually("the namespace has its file again", || {
@@ -218,7 +218,7 @@ async fn what_others_remove_from_the_host_is_put_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_others_remove_while_nobody_watches_is_put_back_by_the_next_agent() {
+async fn changes_made_while_no_agent_runs_are_repaired_by_the_next() {
     let (mut lab, one) = published().await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);
@@ -245,7 +245,7 @@ async fn what_others_remove_while_nobody_watches_is_put_back_by_the_next_agent()
         new.set_network(view.clone()).await.unwrap();
         lab.hosts.push(new);
         eventually(damage, || works(&lab, &one));
-        // Its address is still its own.
+        // The adopted address is not allocated to another sandbox.
         let two = lab.hosts[0].ensure_sandbox(&spec(&[&view], 12)).await;
         let again = lab.hosts[0].ensure_sandbox(&wanted).await.unwrap();
         assert_ne!(two.unwrap().gateway_addr, again.gateway_addr);
@@ -255,7 +255,7 @@ async fn what_others_remove_while_nobody_watches_is_put_back_by_the_next_agent()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn iptables_lets_containers_pass_and_other_firewalls_are_named() {
+async fn iptables_is_opened_for_containers_and_other_firewalls_are_reported() {
     let (lab, one) = published().await;
     let host = lab.netns(1);
     for firewall in [
@@ -273,24 +273,24 @@ async fn iptables_lets_containers_pass_and_other_firewalls_are_named() {
         listed.contains("-A FORWARD -i swarm_gwbridge -j ACCEPT"),
         "{listed}"
     );
-    // Somebody's own table: nobody writes into it but its owner, who is told.
+    // Another program's table is reported but never modified.
     let mut problems = lab.hosts[0].problems();
     assert_eq!(*problems.borrow(), [""; 0]);
     let own = "nft 'add table inet fw; add chain inet fw forward { type filter hook forward priority 5; policy drop; }'";
     assert!(command(&host, own).0);
-    let told = problems.wait_for(|problems| !problems.is_empty()).await;
-    let told = told.unwrap().clone();
+    let reported = problems.wait_for(|problems| !problems.is_empty()).await;
+    let reported = reported.unwrap().clone();
     assert!(
-        told[0].contains("chain forward of table inet fw"),
-        "{told:?}"
+        reported[0].contains("chain forward of table inet fw"),
+        "{reported:?}"
     );
     assert!(!works(&lab, &one));
-    let (_, remedy) = told[0].split_once("to let it pass: ").unwrap();
+    let (_, remedy) = reported[0].split_once("to let it pass: ").unwrap();
     let (done, text) = command(&host, remedy);
     assert!(done, "{remedy}: {text}");
     problems.wait_for(Vec::is_empty).await.unwrap();
     assert!(works(&lab, &one));
-    // The old iptables has rules of its own, and the kernel does not tell of them.
+    // iptables-legacy has separate rules, whose changes cause no netlink notification.
     assert!(
         command(
             &host,
@@ -298,9 +298,9 @@ async fn iptables_lets_containers_pass_and_other_firewalls_are_named() {
         )
         .0
     );
-    let told = problems.wait_for(|problems| !problems.is_empty()).await;
-    let told = told.unwrap().clone();
-    let (_, remedy) = told[0].split_once("to let it pass: ").unwrap();
+    let reported = problems.wait_for(|problems| !problems.is_empty()).await;
+    let reported = reported.unwrap().clone();
+    let (_, remedy) = reported[0].split_once("to let it pass: ").unwrap();
     assert!(
         command(
             &host,
@@ -318,7 +318,7 @@ async fn iptables_lets_containers_pass_and_other_firewalls_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_is_free_when_its_program_has_ended() {
+async fn a_port_in_time_wait_can_be_published() {
     let lab = Lab::new(1).await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);
@@ -354,7 +354,7 @@ async fn a_port_is_free_when_its_program_has_ended() {
     let one = lab.hosts[0].ensure_sandbox(&wanted).await.unwrap();
     serve(&one.netns, 80, "one");
     assert_eq!(fetch(&lab.switch(), "192.0.2.1:8080").unwrap(), "one");
-    // And is not given out twice.
+    // The port cannot be published twice.
     add_task(&mut view, 12, 1);
     lab.set_network(&view).await;
     let other = SandboxSpec {
@@ -366,7 +366,7 @@ async fn a_port_is_free_when_its_program_has_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_published_port_is_taken_for_the_hosts_programs() {
+async fn a_host_process_cannot_bind_a_published_port() {
     let (lab, _one) = published().await;
     let taken = within(&lab.netns(1), || TcpListener::bind("0.0.0.0:8080"));
     assert_eq!(taken.unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
@@ -374,7 +374,7 @@ async fn a_published_port_is_taken_for_the_hosts_programs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_that_comes_late_is_waited_for_and_one_that_is_gone_is_named() {
+async fn a_missing_data_path_address_is_reported_until_it_appears() {
     let lab = Lab::new(1).await;
     let host = &lab.hosts[0];
     let mut view = network("a", "10.77.0.0/24", 5000, false);
@@ -384,8 +384,8 @@ async fn an_address_that_comes_late_is_waited_for_and_one_that_is_gone_is_named(
         .await
         .unwrap();
     let mut problems = host.problems();
-    let told = problems.wait_for(|problems| !problems.is_empty()).await;
-    assert!(told.unwrap()[0].contains("192.0.2.77"));
+    let reported = problems.wait_for(|problems| !problems.is_empty()).await;
+    assert!(reported.unwrap()[0].contains("192.0.2.77"));
     assert!(command(&lab.netns(1), "ip addr add 192.0.2.77/24 dev up0").0);
     problems.wait_for(Vec::is_empty).await.unwrap();
     host.ensure_sandbox(&spec(&[&view], 11)).await.unwrap();
@@ -393,7 +393,7 @@ async fn an_address_that_comes_late_is_waited_for_and_one_that_is_gone_is_named(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_and_numbers_that_the_host_has_taken_are_named() {
+async fn interface_name_and_vni_conflicts_are_reported() {
     let lab = Lab::new(1).await;
     let mut view = network("a", "10.77.0.0/24", 5000, false);
     add_task(&mut view, 11, 1);

@@ -1,4 +1,4 @@
-//! A port of this host that leads to one sandbox: as asked for, as bound, and as the packet rules hold it.
+//! Host-mode published ports: their validation, their bindings and their nftables map encoding.
 
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -9,12 +9,12 @@ use super::NetworkError;
 use super::host::family::octets;
 use super::host::nft::Value;
 
-/// Map of the ports that are published at all addresses of the host.
+/// The nftables map of ports published on all host addresses.
 pub(super) const PORTS: &str = "ports";
-/// Map of those at one of them.
+/// The nftables map of ports published on a specific host address.
 pub(super) const PORTS_AT: &str = "ports-at";
 
-/// A host port that leads to a sandbox. The socket keeps others from taking the port.
+/// A host port that is DNATed to a sandbox. The `holder` socket reserves the port.
 #[derive(Debug)]
 pub(super) struct Binding {
     pub(super) protocol: u8,
@@ -26,19 +26,19 @@ pub(super) struct Binding {
 }
 
 impl Binding {
-    /// Its map, and what it is there.
+    /// Returns the name of the binding's nftables map, and its element in that map.
     pub(super) fn element(&self) -> (&'static str, (Vec<u8>, Value)) {
         let key = key(self.at, self.protocol, self.host_port);
-        (map(self.at), (key, Value::Data(place(self.target))))
+        (map(self.at), (key, Value::Data(encode_target(self.target))))
     }
 
-    /// Both cannot be had at once.
+    /// Whether this binding conflicts with the given port.
     pub(super) fn excludes(&self, protocol: u8, port: u16, at: Option<IpAddr>) -> bool {
-        let same_place = self.at.is_none() || at.is_none() || self.at == at;
-        same_place && (self.protocol, self.host_port) == (protocol, port)
+        let same_address = self.at.is_none() || at.is_none() || self.at == at;
+        same_address && (self.protocol, self.host_port) == (protocol, port)
     }
 
-    /// It is what this port asks for.
+    /// Whether this binding satisfies the requested port.
     pub(super) fn serves(&self, port: &PublishedPort, target: IpAddr, at: Option<IpAddr>) -> bool {
         self.protocol == port.protocol
             && self.target == (target, port.target)
@@ -59,23 +59,23 @@ pub(super) fn key(at: Option<IpAddr>, protocol: u8, port: u16) -> Vec<u8> {
     key
 }
 
-/// An address with a port, as a map of packet rules holds it.
-pub(super) fn place((addr, port): (IpAddr, u16)) -> Vec<u8> {
+/// Encodes an address and port as an nftables map value.
+pub(super) fn encode_target((addr, port): (IpAddr, u16)) -> Vec<u8> {
     [&octets(addr)[..], &port.to_be_bytes(), &[0, 0]].concat()
 }
 
-/// A published port, checked.
+/// A validated request to publish a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishedPort {
     pub(super) protocol: u8,
     pub(super) published: u16,
     pub(super) target: u16,
-    /// `None`: where its bridge publishes, or at all addresses.
+    /// The host address; `None` = the bridge's default, or all addresses.
     at: Option<IpAddr>,
 }
 
 impl PublishedPort {
-    /// Checks what the managers, or a person, have asked for.
+    /// Validates the port config of a task or a standalone container.
     pub fn parse(port: &PortConfig) -> Result<Self, NetworkError> {
         let protocol = match port.protocol() {
             PortProtocol::Tcp => libc::IPPROTO_TCP,
@@ -89,11 +89,11 @@ impl PublishedPort {
         };
         let number = |value: u32| {
             u16::try_from(value)
-                .map_err(|_| NetworkError::Invalid(format!("{value} is no port number")))
+                .map_err(|_| NetworkError::Invalid(format!("invalid port number {value}")))
         };
         let target = number(port.target_port)?;
         if target == 0 {
-            return Err(NetworkError::Invalid("a target port of 0".to_owned()));
+            return Err(NetworkError::Invalid("invalid target port 0".to_owned()));
         }
         let at = match port.address.as_str() {
             "" => None,
@@ -114,19 +114,20 @@ impl PublishedPort {
         })
     }
 
-    /// The address it is published at; 0.0.0.0 is all, whatever the bridge says.
-    pub(super) fn place(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
+    /// Returns the host address to bind; `None` = all. An explicit 0.0.0.0 overrides `otherwise`,
+    /// the bridge's default.
+    pub(super) fn host_address(&self, otherwise: Option<IpAddr>) -> Option<IpAddr> {
         let at = self.at.or(otherwise);
         at.filter(|at| !at.is_unspecified())
     }
 }
 
-/// Where the ports of a sandbox lead.
+/// The DNAT target of a sandbox's published ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Target {
-    /// Its address.
+    /// The sandbox's address on its egress bridge.
     pub(super) addr: IpAddr,
-    /// Where ports are published that name no address.
+    /// The bridge's default host address for published ports.
     pub(super) published_at: Option<IpAddr>,
 }
 
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_make_no_sense_are_refused() {
+    fn invalid_host_ports_are_rejected() {
         assert!(PublishedPort::parse(&port(80, 80, PortProtocol::Tcp)).is_ok());
         assert!(PublishedPort::parse(&port(0, 80, PortProtocol::Udp)).is_ok());
         let elsewhere = PortConfig {
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_without_address_is_published_where_its_bridge_says() {
+    fn a_port_without_an_address_uses_the_bridge_default() {
         let parse = |address: &str| {
             let port = PortConfig {
                 address: address.to_owned(),
@@ -189,8 +190,8 @@ mod tests {
             PublishedPort::parse(&port).unwrap()
         };
         let own = Some(IpAddr::from([192, 0, 2, 1]));
-        assert_eq!(parse("").place(None), None);
-        assert_eq!(parse("").place(own), own);
-        assert_eq!(parse("0.0.0.0").place(own), None);
+        assert_eq!(parse("").host_address(None), None);
+        assert_eq!(parse("").host_address(own), own);
+        assert_eq!(parse("0.0.0.0").host_address(own), None);
     }
 }

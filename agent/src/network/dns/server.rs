@@ -1,4 +1,4 @@
-//! The helper process: sockets in the sandboxes, tables in memory, connections of agents.
+//! The DNS helper process: serves queries in each sandbox, and takes updates from the agent.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -23,49 +23,49 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::timeout;
 
-use super::super::lb::{NAMES_ADDR, NAMES_PORT};
+use super::super::lb::{DNS_ADDR, DNS_PORT};
 use super::answer::{self, Outcome, Table};
-use super::forward::{Outside, forward};
-use super::given::Given;
+use super::forward::{UpstreamConfig, forward};
+use super::recent_answers::RecentAnswers;
 use super::handover::Inherited;
-use super::upstream::{HostFile, Question, Server, Upstream};
-use super::wire::{self, NetworkNames, Reply, Request, SandboxNames, VERSION};
+use super::upstream::{ResolvConfCache, ClientQuery, Server, Upstream};
+use super::wire::{self, NetworkRecords, Reply, Request, SandboxDns, VERSION};
 use crate::network::host::netns::run_in;
 use crate::network::host::watcher::register;
 use crate::timing::{DNS_IDLE_MAX, NAMES_ADOPT_MAX};
 
-/// Questions of one sandbox that other name servers are asked at one time.
-const ASKED_MAX: usize = 256;
-/// Questions of one sandbox that wait; more are dropped, and their askers ask again.
+/// Maximum concurrent upstream UDP queries per sandbox.
+const FORWARDS_MAX: usize = 256;
+/// Maximum queued queries per sandbox. Further ones are dropped, and their clients retry.
 const WAITING_MAX: usize = 8192;
-/// TCP connections of one sandbox.
+/// Maximum concurrent TCP connections per sandbox.
 const CONNECTIONS_MAX: usize = 256;
-/// TCP connections of one sandbox that wait for one of those to end.
+/// The listen backlog of each sandbox's TCP socket.
 const BACKLOG: i32 = 4096;
-/// Bytes of questions that came faster than they could be read.
+/// The UDP receive buffer size in bytes, for bursts of queries.
 const BURST: usize = 4 << 20;
-/// Agents at one time: the present one, and one that is being replaced.
+/// Maximum concurrent agent connections; an old and a new agent may overlap.
 const AGENTS_MAX: usize = 4;
 
-struct Served {
-    names: SandboxNames,
+struct ServedSandbox {
+    names: SandboxDns,
     netns: Arc<Path>,
     inode: u64,
     loops: Vec<JoinHandle<()>>,
 }
 
 struct State {
-    sandboxes: RefCell<HashMap<String, Served>>,
-    tables: RefCell<HashMap<String, (NetworkNames, Table)>>,
-    given: RefCell<Given>,
-    host: RefCell<HostFile>,
+    sandboxes: RefCell<HashMap<String, ServedSandbox>>,
+    tables: RefCell<HashMap<String, (NetworkRecords, Table)>>,
+    recent: RefCell<RecentAnswers>,
+    host: RefCell<ResolvConfCache>,
     upstream: Rc<Upstream>,
     turn: Cell<usize>,
     end: Notify,
     inherited: RefCell<Inherited>,
 }
 
-/// The whole life of the process.
+/// Runs the server until the agent stops it, or until no agent and no sandbox is left.
 pub async fn run(
     run_dir: PathBuf,
     resolv_conf: PathBuf,
@@ -73,13 +73,13 @@ pub async fn run(
 ) -> Result<(), String> {
     let step =
         |what: &str, error: io::Error| format!("names: {what} in {}: {error}", run_dir.display());
-    // Ends of sessions and terminals are the agent's business. Fails only for who leads a session already.
+    // Detach from the agent's session and terminal. Fails only if this process already leads one.
     let _ = nix::unistd::setsid();
-    let lock = fs::File::create(run_dir.join("names.lock")).map_err(|e| step("make a lock", e))?;
-    // Waits for one that is just ending.
+    let lock = fs::File::create(run_dir.join("names.lock")).map_err(|e| step("create the lock file", e))?;
+    // Blocks until a previous server has exited.
     let _lock = Flock::lock(lock, FlockArg::LockExclusive)
         .map_err(|(_, error)| step("take the lock", error.into()))?;
-    // A socket for each question and connection.
+    // Each upstream query and each connection needs a descriptor.
     if let Ok((_, most)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
     }
@@ -89,8 +89,8 @@ pub async fn run(
     let state = Rc::new(State {
         sandboxes: RefCell::default(),
         tables: RefCell::default(),
-        given: RefCell::default(),
-        host: RefCell::new(HostFile::new(resolv_conf)),
+        recent: RefCell::default(),
+        host: RefCell::new(ResolvConfCache::new(resolv_conf)),
         upstream: Rc::default(),
         turn: Cell::new(0),
         end: Notify::new(),
@@ -99,7 +99,7 @@ pub async fn run(
     let local = LocalSet::new();
     local
         .run_until(async {
-            // They would keep the namespaces of sandboxes that have gone.
+            // Close unclaimed inherited sockets, which would keep removed namespaces alive.
             let leftovers = Rc::clone(&state);
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(NAMES_ADOPT_MAX).await;
@@ -112,11 +112,11 @@ pub async fn run(
             loop {
                 tokio::select! {
                     () = state.end.notified() => break,
-                    // The next agent would not find us.
+                    // Recreate a deleted control socket, or the next agent could not connect.
                     () = removals.next() => if !path.exists() {
                         match listen(&path) {
                             Ok(again) => listener = again,
-                            Err(error) => tracing::warn!(%error, "open the socket again"),
+                            Err(error) => tracing::warn!(%error, "cannot recreate the control socket"),
                         }
                     },
                     accepted = listener.accept() => if let Ok((stream, _)) = accepted
@@ -146,7 +146,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Tells that something has been removed from a directory.
+/// An inotify watch for removals from a directory.
 struct Removals(AsyncFd<OwnedFd>);
 
 impl Removals {
@@ -168,20 +168,20 @@ impl Removals {
     }
 }
 
-/// The agent that started us is at the other end of it.
+/// Returns standard input as the connection to the agent that started us, if it is a socket.
 fn standard_input() -> Option<UnixStream> {
     // SAFETY: descriptor 0 is open for the life of the process, and nothing else in it uses it.
     let fd = unsafe { OwnedFd::from_raw_fd(0) };
     let is_socket = nix::sys::socket::getsockname::<nix::sys::socket::UnixAddr>(fd.as_raw_fd());
     if is_socket.is_err() {
-        // Must not be closed: the number would be given to the next socket.
+        // Keep descriptor 0 open, or the next socket would reuse its number.
         std::mem::forget(fd);
         return None;
     }
     let copy = fd.try_clone().ok();
     std::mem::forget(fd);
     let stream = std::os::unix::net::UnixStream::from(copy?);
-    // The copy lives as long as the agent; number 0 must not keep the connection open after it.
+    // Redirect descriptor 0 to /dev/null, so that dropping the copy closes the connection.
     let null = fs::File::open("/dev/null").ok()?;
     // SAFETY: both descriptors are open; 0 is replaced in one step.
     unsafe {
@@ -209,7 +209,7 @@ async fn serve_agent(state: Rc<State>, mut stream: UnixStream) {
 
 impl State {
     async fn apply(self: &Rc<Self>, request: Request) -> Result<Reply, String> {
-        let mut remembered = Duration::ZERO;
+        let mut cache_lifetime = Duration::ZERO;
         match request {
             Request::Hello(_) => return Ok(Reply::Hello(VERSION)),
             Request::Retain {
@@ -236,8 +236,8 @@ impl State {
                 let mut tables = self.tables.borrow_mut();
                 let known = tables.get(&network.id).map(|(old, _)| old);
                 if let Some(old) = known {
-                    let mut given = self.given.borrow_mut();
-                    remembered = given.remembered(old, &network, Instant::now());
+                    let mut recent = self.recent.borrow_mut();
+                    cache_lifetime = recent.cache_lifetime(old, &network, Instant::now());
                 }
                 if known != Some(&network) {
                     let table = Table::build(&network);
@@ -254,14 +254,14 @@ impl State {
                 }
             }
         }
-        Ok(Reply::Done(remembered))
+        Ok(Reply::Done(cache_lifetime))
     }
 
-    /// Its sockets stay open when only its names have changed.
-    async fn add_sandbox(self: &Rc<Self>, names: SandboxNames) -> Result<(), String> {
+    /// Starts serving a sandbox. Keeps its sockets open if only its configuration changed.
+    async fn add_sandbox(self: &Rc<Self>, names: SandboxDns) -> Result<(), String> {
         let failed = |error: io::Error| {
             format!(
-                "open name server sockets in {}: {error}",
+                "open DNS sockets in {}: {error}",
                 names.netns.display()
             )
         };
@@ -286,7 +286,7 @@ impl State {
             tokio::task::spawn_local(serve_udp(Rc::clone(self), Rc::clone(&id), udp)),
             tokio::task::spawn_local(serve_tcp(Rc::clone(self), id, tcp)),
         ];
-        let served = Served {
+        let served = ServedSandbox {
             names,
             netns,
             inode,
@@ -326,11 +326,12 @@ impl State {
         self.turn.set(turn.wrapping_add(1));
         match answer::decide(packet, &served.names, mine, turn) {
             Outcome::Answer(answer) => {
-                self.given.borrow_mut().note(&answer, Instant::now());
+                self.recent.borrow_mut().note(&answer, Instant::now());
                 Decision::Answer(answer)
             }
             Outcome::Ignore => Decision::Ignore,
-            // The agent has yet to say what this network holds: to ask outside would be wrong, and so would "no".
+            // The network's records have not arrived, so forwarding and NXDOMAIN could both be
+            // wrong.
             Outcome::Forward(query)
                 if served
                     .names
@@ -340,16 +341,17 @@ impl State {
             {
                 Decision::Answer(answer::respond(&query, ResponseCode::ServFail))
             }
-            // From internal networks nothing leaves, questions neither.
+            // Internal networks have no egress, not even for DNS queries.
             Outcome::Forward(query) if !served.names.external => {
                 Decision::Answer(answer::respond(&query, ResponseCode::NXDomain))
             }
-            Outcome::Forward(query) => Decision::Forward(query, self.outside(served)),
+            Outcome::Forward(query) => Decision::Forward(query, self.upstream_config(served)),
         }
     }
 
-    /// Whom this sandbox asks: the host's name servers from the host, its own ones from inside it.
-    fn outside(&self, served: &Served) -> Outside {
+    /// Returns a sandbox's upstream configuration. Custom servers are queried from inside the
+    /// sandbox, and the host's servers from the host.
+    fn upstream_config(&self, served: &ServedSandbox) -> UpstreamConfig {
         let host = self.host.borrow_mut().get();
         let own = served.names.nameservers.iter();
         let own = own.map(|addr| Server {
@@ -365,7 +367,7 @@ impl State {
             [] => host.search.clone(),
             own => own.iter().filter(|d| *d != ".").cloned().collect(),
         };
-        Outside {
+        UpstreamConfig {
             servers,
             search,
             ndots: host.ndots(),
@@ -375,19 +377,19 @@ impl State {
 
 enum Decision {
     Answer(Message),
-    Forward(Message, Outside),
+    Forward(Message, UpstreamConfig),
     Ignore,
 }
 
 fn open_sockets(netns: &Path) -> io::Result<(std::net::UdpSocket, std::net::TcpListener)> {
     let file = fs::File::open(netns)?;
-    let at = (NAMES_ADDR, NAMES_PORT);
+    let at = (DNS_ADDR, DNS_PORT);
     run_in(Some(file.as_fd()), || {
         let udp = std::net::UdpSocket::bind(at)?;
-        // Without the privilege the system's limit has to do.
+        // Without CAP_NET_ADMIN the default size stays.
         let _ = setsockopt(&udp, sockopt::RcvBufForce, &BURST);
         let tcp = std::net::TcpListener::bind(at)?;
-        // Again, with more room.
+        // Listen again to enlarge the backlog.
         nix::sys::socket::listen(&tcp, Backlog::new(BACKLOG)?)?;
         Ok((udp, tcp))
     })
@@ -403,14 +405,14 @@ fn into_tokio(
 
 async fn serve_udp(state: Rc<State>, sandbox: Rc<str>, socket: UdpSocket) {
     let socket = Rc::new(socket);
-    let places = Rc::new(Semaphore::new(ASKED_MAX));
+    let permits = Rc::new(Semaphore::new(FORWARDS_MAX));
     let mut forwards = JoinSet::new();
     let mut buffer = vec![0; 4096];
     loop {
         while forwards.try_join_next().is_some() {}
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
-            // An asker that is gone is reported here; it is no reason to end.
+            // Errors here come from clients that are gone, and are not fatal.
             Err(_) => {
                 tokio::task::yield_now().await;
                 continue;
@@ -422,18 +424,18 @@ async fn serve_udp(state: Rc<State>, sandbox: Rc<str>, socket: UdpSocket) {
             Decision::Ignore => None,
             Decision::Answer(message) => answer::encode(message, limit),
             Decision::Forward(..) if forwards.len() >= WAITING_MAX => None,
-            Decision::Forward(query, outside) => {
-                // The sandbox may go while the answer is awaited: then nobody holds the socket.
+            Decision::Forward(query, upstream_config) => {
+                // A weak reference lets the socket close if the sandbox is removed meanwhile.
                 let socket = Rc::downgrade(&socket);
-                let (upstream, places) = (Rc::clone(&state.upstream), Rc::clone(&places));
-                let question = Question {
+                let (upstream, permits) = (Rc::clone(&state.upstream), Rc::clone(&permits));
+                let question = ClientQuery {
                     packet: packet.to_vec(),
                     query,
                     over_tcp: false,
                 };
                 forwards.spawn_local(async move {
-                    let _place = places.acquire().await;
-                    let bytes = forward(&upstream, question, &outside, limit).await;
+                    let _permit = permits.acquire().await;
+                    let bytes = forward(&upstream, question, &upstream_config, limit).await;
                     if let (Some(bytes), Some(socket)) = (bytes, socket.upgrade()) {
                         let _ = socket.send_to(&bytes, from).await;
                     }
@@ -448,25 +450,25 @@ async fn serve_udp(state: Rc<State>, sandbox: Rc<str>, socket: UdpSocket) {
 }
 
 async fn serve_tcp(state: Rc<State>, sandbox: Rc<str>, listener: TcpListener) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        let Ok(place) = Arc::clone(&places).acquire_owned().await else {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (state, sandbox) = (Rc::clone(&state), Rc::clone(&sandbox));
                 connections.spawn_local(async move {
-                    let _place = place;
+                    let _permit = permit;
                     let _ = serve_connection(&state, &sandbox, stream).await;
                 });
             }
-            // Out of descriptors, most likely: others must end first.
+            // Most likely out of descriptors; wait for other connections to close.
             Err(error) => {
-                tracing::warn!(%error, "accept a connection");
-                // Or somebody has shut the socket (`ss -K`): it still has its port.
+                tracing::warn!(%error, "cannot accept a DNS connection");
+                // If the socket was shut down (`ss -K`), it is still bound and can listen again.
                 let _ = Backlog::new(BACKLOG)
                     .and_then(|backlog| nix::sys::socket::listen(&listener, backlog));
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -483,13 +485,13 @@ async fn serve_connection(state: &State, sandbox: &str, mut stream: TcpStream) -
         let bytes = match state.decide(sandbox, &packet) {
             Decision::Ignore => return Ok(()),
             Decision::Answer(message) => answer::encode(message, None),
-            Decision::Forward(query, outside) => {
-                let question = Question {
+            Decision::Forward(query, upstream_config) => {
+                let question = ClientQuery {
                     packet,
                     query,
                     over_tcp: true,
                 };
-                forward(&state.upstream, question, &outside, None).await
+                forward(&state.upstream, question, &upstream_config, None).await
             }
         };
         let Some(bytes) = bytes.filter(|bytes| u16::try_from(bytes.len()).is_ok()) else {

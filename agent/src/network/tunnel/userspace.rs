@@ -1,7 +1,7 @@
-//! WireGuard as a process, for hosts whose kernel has none: `swarmd tunnel`. The protocol is boringtun's.
+//! Userspace WireGuard (`swarmd tunnel`, based on boringtun) for kernels without WireGuard.
 //!
-//! It outlives `swarmd`, and ends when its link is removed. Each connection to its socket brings one [`Change`] and takes
-//! one [`State`], as JSON.
+//! The helper process outlives `swarmd` and exits when its TUN interface is removed. Each
+//! connection to its control socket sends one [`Change`] and receives one [`State`], as JSON.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -24,26 +24,27 @@ use rustix::net::{AddressFamily, SocketType};
 use super::device::{Change, Key, LINK, Remote, State, public};
 use crate::network::host::Host;
 use crate::network::host::netns::{Netns, run_in};
-use crate::network::host::ping::{discover_mtu, make_room};
+use crate::network::host::ping::{discover_mtu, enlarge_buffers};
 use crate::process::Handle;
 use crate::timing::{TUNNEL_KEEPALIVE, TUNNEL_MAX};
 
-/// Milliseconds between two looks at the protocol's timers, as boringtun asks.
+/// Interval of timer updates in milliseconds, as boringtun recommends.
 const TICK: u8 = 250;
-/// Packets in one direction before the other has its turn.
+/// Maximum packets handled in one direction before switching to the other.
 const BURST: usize = 64;
-/// Handshakes in a second. Beyond it a caller must first prove its address.
+/// Handshakes per second above which a peer must prove its address with a cookie.
 const HANDSHAKES_MAX: u64 = 100;
-/// The largest packet, and what WireGuard adds.
+/// Buffer size in bytes: the largest packet plus WireGuard's overhead.
 const BUFFER: usize = (64 << 10) + 32;
 
-/// Makes the link in `netns` and starts the process on the host. Its standard input is the link, its output the socket.
+/// Creates the TUN interface in `netns` and starts the helper in the host's namespace. The helper's
+/// stdin is the TUN device, and its stdout is the control socket.
 pub fn start(exe: &Path, socket: &Path, host: &Host, netns: &Netns) -> io::Result<()> {
     let link = run_in(Some(netns.fd()), open_link)?;
     let _ = fs::remove_file(socket);
     let listener = OwnedFd::from(UnixListener::bind(socket)?);
     let mut command = Command::new(exe);
-    // The path tells people whose it is.
+    // The socket argument only identifies the process in `ps`.
     command
         .arg("tunnel")
         .arg(socket)
@@ -65,7 +66,7 @@ fn open_link() -> io::Result<File> {
         .open("/dev/net/tun");
     let file = file.map_err(|error| {
         io::Error::other(format!(
-            "the kernel has no WireGuard, and /dev/net/tun: {error}"
+            "the kernel has no WireGuard, and /dev/net/tun cannot be opened: {error}"
         ))
     })?;
     let mut request = [0_u8; size_of::<libc::ifreq>()];
@@ -79,18 +80,18 @@ fn open_link() -> io::Result<File> {
     Ok(file)
 }
 
-/// Changes the process's device, and returns what it has then. A process that does not answer is ended.
+/// Applies a change to the helper's device and returns the new state. Kills an unresponsive helper.
 pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
     let mut stream = UnixStream::connect(socket)?;
     let process = Handle::open(getsockopt(&stream, sockopt::PeerCredentials)?.pid())?;
-    let mut ask = || {
+    let mut request_state = || {
         stream.set_write_timeout(Some(TUNNEL_MAX))?;
         stream.write_all(&serde_json::to_vec(change)?)?;
         stream.shutdown(Shutdown::Write)?;
         receive::<Result<State, String>>(&stream)
     };
-    let answer = ask();
-    // Until the helper has begun to listen, the socket is still known as this process's.
+    let answer = request_state();
+    // Until the helper calls `listen`, the peer credentials are those of this process.
     let is_helper =
         getsockopt(&stream, sockopt::PeerCredentials)?.pid() != std::process::id() as i32;
     if let (Err(_), Some(process), true) = (&answer, process, is_helper) {
@@ -106,11 +107,11 @@ fn receive<T: serde::de::DeserializeOwned>(mut stream: &UnixStream) -> io::Resul
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-/// The whole life of the process.
+/// Runs the helper until its interface is removed.
 pub fn main() -> io::Result<()> {
     let _ = nix::unistd::setsid();
     let listener = UnixListener::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // Again, so that whoever connects learns this process's number.
+    // Listen again, so that clients see this process's PID in the peer credentials.
     rustix::net::listen(&listener, 4)?;
     let mut device = Device {
         link: io::stdin().as_fd().try_clone_to_owned()?.into(),
@@ -127,10 +128,10 @@ pub fn main() -> io::Result<()> {
     loop {
         let mut waited = [listener.as_fd(), device.link.as_fd(), device.udp.as_fd()]
             .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-        // An interruption is as good as the end of the time.
+        // Treat an interrupted poll like a timeout.
         let _ = poll(&mut waited, TICK);
-        let [asked, leaving, arriving] = waited.map(|fd| fd.any() == Some(true));
-        if asked && let Ok((mut stream, _)) = listener.accept() {
+        let [has_request, leaving, arriving] = waited.map(|fd| fd.any() == Some(true));
+        if has_request && let Ok((mut stream, _)) = listener.accept() {
             let answer = receive(&stream).and_then(|change| device.change(change, &mut output));
             let _ = stream.set_write_timeout(Some(TUNNEL_MAX));
             let _ = stream.write_all(&serde_json::to_vec(
@@ -169,7 +170,7 @@ pub fn main() -> io::Result<()> {
     }
 }
 
-/// One socket for both families, where the host has both.
+/// Binds a dual-stack UDP socket, or an IPv4 one if the host has no IPv6.
 fn bind(port: u16) -> io::Result<UdpSocket> {
     let udp = match rustix::net::socket(AddressFamily::INET6, SocketType::DGRAM, None) {
         Ok(socket) => {
@@ -179,14 +180,15 @@ fn bind(port: u16) -> io::Result<UdpSocket> {
         }
         Err(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))?,
     };
-    make_room(&udp);
-    // As with the kernel's, routers may cut its packets.
+    enlarge_buffers(&udp);
+    // Allow fragmentation, as kernel WireGuard does.
     discover_mtu(&udp, libc::IP_PMTUDISC_DONT);
     udp.set_nonblocking(true)?;
     Ok(udp)
 }
 
-/// Sends what the protocol wants sent, if anything; true then. What cannot be sent is lost, as on any link.
+/// Sends the packet in `result`, if any, and returns whether there was one. Send errors count as
+/// packet loss.
 fn send(udp: &UdpSocket, to: Option<SocketAddr>, result: TunnResult<'_>) -> bool {
     let (TunnResult::WriteToNetwork(packet), Some(to)) = (result, to) else {
         return false;
@@ -201,7 +203,7 @@ struct Device {
     private: Key,
     public: Key,
     limiter: RateLimiter,
-    /// By a number of 24 bits, with which the numbers of its sessions begin.
+    /// Peers by a 24-bit index, which is the prefix of their session indexes.
     peers: HashMap<u32, (Remote, Tunn)>,
     numbers: HashMap<IpAddr, u32>,
     next: u32,
@@ -241,7 +243,7 @@ impl Device {
                 self.next,
                 (
                     Remote {
-                        heard: false,
+                        handshake_done: false,
                         ..remote
                     },
                     session,
@@ -260,7 +262,7 @@ impl Device {
         })
     }
 
-    /// `None`: it is for nobody.
+    /// Encrypts and sends a packet. Returns `None` if no peer has its destination address.
     fn encrypt(&mut self, packet: &[u8], output: &mut [u8]) -> Option<()> {
         let (remote, session) = self
             .peers
@@ -273,9 +275,9 @@ impl Device {
         Some(())
     }
 
-    /// `None`: it is from nobody.
+    /// Decrypts and delivers a datagram. Returns `None` if it does not authenticate a known peer.
     fn decrypt(&mut self, datagram: &[u8], from: SocketAddr, output: &mut [u8]) -> Option<()> {
-        /// First byte of the answer that asks a caller to prove its address.
+        /// The message type of a cookie reply.
         const COOKIE: u8 = 3;
         let packet = self
             .limiter
@@ -312,8 +314,8 @@ impl Device {
         }
         remote.endpoint = Some(from);
         if !matches!(packet, Packet::HandshakeInit(_)) {
-            remote.heard = true;
-            // What has waited for the handshake.
+            remote.handshake_done = true;
+            // Send the packets that were queued during the handshake.
             while send(
                 &self.udp,
                 Some(from),

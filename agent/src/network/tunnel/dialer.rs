@@ -1,4 +1,4 @@
-//! Which peers a WireGuard device is to have, and at which address each is tried. Pure.
+//! Decides which peers a WireGuard device needs, and which endpoint to try for each. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,36 +12,37 @@ use crate::timing::{HANDSHAKE_MAX, HANDSHAKE_RETRY, SILENT_TUNNEL_RETRY};
 pub struct Wanted<'a> {
     pub addr: Ipv4Addr,
     pub key: Key,
-    /// Where it may be reached, the likeliest first.
+    /// The candidate endpoints, most likely first.
     pub endpoints: &'a [SocketAddr],
-    /// It does not answer probes.
-    pub silent: bool,
+    /// Whether the node has stopped replying to probes.
+    pub unresponsive: bool,
 }
 
 #[derive(Debug)]
 struct Attempts {
     first: Instant,
     last: Instant,
-    /// Since it was last heard.
+    /// The number of attempts since the last handshake.
     count: usize,
-    /// Where it was last heard from. Behind NAT nobody else knows that.
-    heard_at: Option<SocketAddr>,
+    /// The endpoint of the last handshake. For a peer behind NAT, only this node knows it.
+    last_endpoint: Option<SocketAddr>,
 }
 
-/// What has been tried with each peer. It outlasts the peer's key.
+/// The connection attempts per peer. They survive a rotation of the peer's key.
 #[derive(Debug, Default)]
 pub struct Dialer(BTreeMap<Ipv4Addr, Attempts>);
 
 impl Dialer {
-    /// What to tell a device that `has` these. `complete`: nobody is wanted who is not listed. `chance` is 0 to 1: two ends that
-    /// begin at the same moment spoil each other's handshake.
+    /// Returns the change for a device whose current peers are `has`. With `complete`, unlisted
+    /// peers are removed. `jitter` (0 to 1) spreads retries, because two handshakes that start at
+    /// the same time cancel each other.
     pub fn plan(
         &mut self,
         has: &[Remote],
         wanted: &[Wanted<'_>],
         complete: bool,
         now: Instant,
-        chance: f32,
+        jitter: f32,
     ) -> Change {
         let mut change = Change::default();
         let mut others: HashMap<Key, &Remote> =
@@ -53,13 +54,13 @@ impl Dialer {
                 first: now,
                 last: now,
                 count: 0,
-                heard_at: None,
+                last_endpoint: None,
             });
         }
-        for remote in has.iter().filter(|remote| remote.heard) {
+        for remote in has.iter().filter(|remote| remote.handshake_done) {
             self.0
                 .entry(remote.addr)
-                .and_modify(|tried| (tried.heard_at, tried.count) = (remote.endpoint, 0));
+                .and_modify(|tried| (tried.last_endpoint, tried.count) = (remote.endpoint, 0));
         }
         let mut keys = BTreeSet::new();
         for peer in wanted.iter().filter(|peer| keys.insert(peer.key)) {
@@ -67,32 +68,32 @@ impl Dialer {
                 continue;
             };
             if let Some(remote) = others.remove(&peer.key) {
-                let patience = if remote.heard {
+                let retry_after = if remote.handshake_done {
                     SILENT_TUNNEL_RETRY
                 } else {
                     HANDSHAKE_RETRY
                 };
-                let is_well = remote.heard && !peer.silent;
-                if is_well || now - tried.last < patience.mul_f32(1.0 + chance / 2.0) {
+                let is_healthy = remote.handshake_done && !peer.unresponsive;
+                if is_healthy || now - tried.last < retry_after.mul_f32(1.0 + jitter / 2.0) {
                     continue;
                 }
                 change.remove.push(peer.key);
             }
-            let places: Vec<SocketAddr> = tried
-                .heard_at
+            let endpoints: Vec<SocketAddr> = tried
+                .last_endpoint
                 .iter()
                 .chain(peer.endpoints)
                 .copied()
                 .collect();
             let endpoint = tried
                 .count
-                .checked_rem(places.len())
-                .map(|turn| places[turn]);
+                .checked_rem(endpoints.len())
+                .map(|turn| endpoints[turn]);
             change.add.push(Remote {
                 key: peer.key,
                 addr: peer.addr,
                 endpoint,
-                heard: false,
+                handshake_done: false,
             });
             (tried.last, tried.count) = (now, tried.count + 1);
         }
@@ -103,16 +104,16 @@ impl Dialer {
         change
     }
 
-    /// Where a peer was last heard from; `None` if it never was.
-    pub fn heard_at(&self, addr: Ipv4Addr) -> Option<SocketAddr> {
-        self.0.get(&addr)?.heard_at
+    /// Returns the endpoint of the last handshake with a peer; `None` if there was none.
+    pub fn last_endpoint(&self, addr: Ipv4Addr) -> Option<SocketAddr> {
+        self.0.get(&addr)?.last_endpoint
     }
 
-    /// A peer is new, and its first handshake may still come.
+    /// Whether a peer is new and its first handshake has not timed out yet.
     pub fn awaits(&self, addr: Ipv4Addr, now: Instant) -> bool {
         self.0
             .get(&addr)
-            .is_some_and(|tried| tried.heard_at.is_none() && now - tried.first < HANDSHAKE_MAX)
+            .is_some_and(|tried| tried.last_endpoint.is_none() && now - tried.first < HANDSHAKE_MAX)
     }
 }
 
@@ -121,13 +122,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_tried_in_turn_and_a_new_key_is_tried_where_the_old_one_was_heard() {
+    fn endpoints_are_tried_in_turn_and_a_new_key_uses_the_last_working_one() {
         let [private, public, nat] = [1, 2, 3].map(|n| SocketAddr::from(([192, 0, 2, n], 4790)));
         let mut wanted = [Wanted {
             addr: [9, 9, 9, 9].into(),
             key: [1; 32],
             endpoints: &[private, public],
-            silent: false,
+            unresponsive: false,
         }];
         let (mut dialer, now) = (Dialer::default(), Instant::now());
         let has = dialer.plan(&[], &wanted, true, now, 0.0).add;
@@ -140,7 +141,7 @@ mod tests {
         );
         let has = [Remote {
             endpoint: Some(nat),
-            heard: true,
+            handshake_done: true,
             ..has[0]
         }];
         wanted[0].key = [2; 32];
@@ -149,7 +150,7 @@ mod tests {
             (change.remove, change.add[0].endpoint),
             (vec![[1; 32]], Some(nat))
         );
-        // After a restart nobody goes before all tables are there.
+        // After a restart, no peer is removed until all tables have arrived.
         assert!(dialer.plan(&has, &[], false, later, 0.0).remove.is_empty());
         assert_eq!(dialer.plan(&has, &[], true, later, 0.0).remove.len(), 1);
     }

@@ -1,6 +1,7 @@
-//! The loop that keeps this host's network as it should be.
+//! The repair loop, which reverts other programs' changes to the host's networking.
 //!
-//! It wakes when the kernel tells of a change, and has [`Inner::mend`] compare what is there with what is wanted.
+//! It wakes on each kernel notification and runs [`Inner::repair`], which compares the actual state
+//! with the desired state.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,89 +14,89 @@ use super::host::netns;
 use super::host::watcher::HostWatcher;
 use super::ingress::LINK as INGRESS;
 use super::inner::{Inner, no_data_path};
-use super::upkeep::clear_the_way;
+use super::gateway::repair::open_firewall;
 use super::{BRIDGE, NetworkError, failed_to};
 use crate::timing::{CHANGES_PAUSE_MAX, CHANGES_SETTLE, LOOK_INTERVAL, MEND_RETRY_MAX};
 
 impl Inner {
-    /// Puts back what others have removed or changed on this host. Returns what only people can change, and
-    /// whether a sandbox had to be left for later, because the tables of its networks are yet to come.
-    pub(super) fn mend(&self) -> Result<(Vec<String>, bool), NetworkError> {
-        let mut mended = {
+    /// Restores host networking that other programs removed or changed. Returns the problems that
+    /// need an operator, and whether a sandbox was deferred until its networks' tables arrive.
+    pub(super) fn repair(&self) -> Result<(Vec<String>, bool), NetworkError> {
+        let mut report = {
             let host = self.host.lock();
-            let placed = self.place.lock().network().is_some();
-            let mut mended = self.gateway.lock().mend(&host, placed.then_some(INGRESS))?;
+            let has_ingress = self.ingress.lock().network().is_some();
+            let mut report = self.gateway.lock().repair(&host, has_ingress.then_some(INGRESS))?;
             if self.ipv6.lock().is_on() {
                 self.sync_ipv6(&host, &self.gateway.lock())?;
                 let links: Vec<String> = [BRIDGE]
                     .into_iter()
-                    .chain(placed.then_some(INGRESS))
+                    .chain(has_ingress.then_some(INGRESS))
                     .map(str::to_owned)
                     .collect();
-                let mut more = clear_the_way(&host, Family::V6, &links, &mut mended.restored)?;
-                more.retain(|problem| !mended.problems.contains(problem));
-                mended.problems.extend(more);
+                let mut more = open_firewall(&host, Family::V6, &links, &mut report.restored)?;
+                more.retain(|problem| !report.problems.contains(problem));
+                report.problems.extend(more);
             }
-            let mut place = self.place.lock();
-            if place.mend(&host)? {
-                mended
+            let mut ingress = self.ingress.lock();
+            if ingress.repair(&host)? {
+                report
                     .restored
                     .push("the rules of published ports".to_owned());
             }
-            mended.problems.extend(place.problems());
-            mended
+            report.problems.extend(ingress.problems());
+            report
         };
-        let (mut result, mut later) = (Ok(()), false);
+        let (mut result, mut deferred) = (Ok(()), false);
         for slot in self.all_sandboxes() {
-            // Somebody who works on it now sees to it as well.
+            // Skip a locked sandbox: the current operation rebuilds or removes it.
             let Some(mut slot) = slot.try_lock() else {
                 continue;
             };
             let Some(live) = slot.as_mut() else { continue };
             let owner = live.plan.spec.owner.clone();
             let lacks = self.lacks_gateway(live);
-            later |= lacks.is_none();
-            if mended.cut_off.contains(&owner) || lacks == Some(true) {
+            deferred |= lacks.is_none();
+            if report.cut_off.contains(&owner) || lacks == Some(true) {
                 result = result.and(self.attach_bridges(live));
-                mended
+                report
                     .restored
                     .push(format!("the link of {} to its bridge", owner.in_words()));
             }
-            result = result.and(keep_file(&live.netns, &mut mended.restored));
+            result = result.and(restore_namespace_file(&live.netns, &mut report.restored));
         }
         for (_, slot) in self.all_networks() {
             if let Some(slot) = slot.try_lock()
                 && let Some(overlay) = slot.as_ref()
             {
-                result = result.and(keep_file(overlay.netns(), &mut mended.restored));
+                result = result.and(restore_namespace_file(overlay.netns(), &mut report.restored));
             }
         }
         match self.find_underlay() {
             Ok(None) => {}
-            Ok(Some(addr)) => mended.problems.push(no_data_path(addr)),
+            Ok(Some(addr)) => report.problems.push(no_data_path(addr)),
             Err(error) => result = result.and(Err(error)),
         }
-        match self.mend_place() {
-            Ok(true) => mended
+        match self.repair_ingress() {
+            Ok(true) => report
                 .restored
-                .push("the link to published tasks".to_owned()),
+                .push("the ingress interface".to_owned()),
             Ok(false) => {}
             Err(error) => result = result.and(Err(error)),
         }
-        if !mended.restored.is_empty() {
-            mended.restored.sort();
-            mended.restored.dedup();
-            let what = mended.restored.join(", ");
-            tracing::warn!("another program has changed this host's network; put back: {what}");
+        if !report.restored.is_empty() {
+            report.restored.sort();
+            report.restored.dedup();
+            let what = report.restored.join(", ");
+            tracing::warn!("another program has changed this host's network; restored: {what}");
         }
-        result.map(|()| (mended.problems, later))
+        result.map(|()| (report.problems, deferred))
     }
 }
 
-fn keep_file(netns: &netns::Netns, restored: &mut Vec<String>) -> Result<(), NetworkError> {
+fn restore_namespace_file(netns: &netns::Netns, restored: &mut Vec<String>) -> Result<(), NetworkError> {
     let path = netns.path().display();
     if netns
-        .keep()
+        .restore_mount()
         .map_err(failed_to(format!("bind a namespace to {path} again")))?
     {
         restored.push(path.to_string());
@@ -103,8 +104,8 @@ fn keep_file(netns: &netns::Netns, restored: &mut Vec<String>) -> Result<(), Net
     Ok(())
 }
 
-/// Has the host's network mended whenever the kernel tells of a change, until cancelled.
-pub async fn keep(
+/// Repairs host networking after each kernel notification, until cancelled.
+pub async fn repair_loop(
     inner: Arc<Inner>,
     watcher: HostWatcher,
     problems: watch::Sender<Vec<String>>,
@@ -118,12 +119,12 @@ pub async fn keep(
             let changed = async {
                 tokio::select! {
                     changed = watcher.changed() => changed,
-                    () = inner.look.notified() => Ok(()),
+                    () = inner.wake_repair.notified() => Ok(()),
                 }
             };
             match tokio::time::timeout(limit, changed).await {
                 Ok(Err(error)) => {
-                    tracing::error!(%error, "the kernel tells of no more changes of this host");
+                    tracing::error!(%error, "cannot receive the host's netlink notifications");
                     tokio::time::sleep(LOOK_INTERVAL).await;
                 }
                 _ => tokio::time::sleep(pause).await,
@@ -134,30 +135,30 @@ pub async fn keep(
             () = next => {}
         }
         let (inner, begin) = (Arc::clone(&inner), Instant::now());
-        let mended = tokio::task::spawn_blocking(move || inner.mend()).await;
-        let found = match mended {
-            Ok(Ok((found, later))) => {
-                failed = later;
+        let report = tokio::task::spawn_blocking(move || inner.repair()).await;
+        let found = match report {
+            Ok(Ok((found, deferred))) => {
+                failed = deferred;
                 found
             }
             Ok(Err(error)) => {
                 failed = true;
-                vec![format!("this host's network cannot be mended: {error}")]
+                vec![format!("cannot repair this host's network: {error}")]
             }
-            Err(error) => vec![format!("the keeper of this host's network: {error}")],
+            Err(error) => vec![format!("the repair of this host's network was aborted: {error}")],
         };
-        // A fifth of one processor's time at most; less where it fails.
+        // Use at most a fifth of one CPU, and back off exponentially after failures.
         pause = match failed {
             true => (pause * 2).min(MEND_RETRY_MAX),
             false => (begin.elapsed() * 4).clamp(CHANGES_SETTLE, CHANGES_PAUSE_MAX),
         };
         problems.send_if_modified(|known| {
-            let news = *known != found;
+            let changed = *known != found;
             for problem in found.iter().filter(|problem| !known.contains(problem)) {
                 tracing::warn!("{problem}");
             }
             *known = found;
-            news
+            changed
         });
     }
 }

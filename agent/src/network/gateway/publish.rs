@@ -1,26 +1,26 @@
-//! Publishes ports of sandboxes on this host, and takes them back.
+//! Publishes and unpublishes the host-mode ports of sandboxes.
 
 use std::net::IpAddr;
 
-use super::gateway::Gateway;
-use super::host::Host;
-use super::host::family::Family;
-use super::host::netlink::ignore_gone;
-use super::host::nft::Batch;
-use super::host::ports::{hold, program_at};
-use super::port::{Binding, PublishedPort, Target, key, place};
-use super::{NetworkError, failed_to};
+use super::Gateway;
+use crate::network::host::Host;
+use crate::network::host::family::Family;
+use crate::network::host::netlink::ignore_gone;
+use crate::network::host::nft::Batch;
+use crate::network::host::ports::{reserve, program_at};
+use crate::network::host_port::{Binding, PublishedPort, Target, key, encode_target};
+use crate::network::{NetworkError, failed_to};
 use crate::owner::Owner;
 
 impl Gateway {
-    /// The host's ports of a sandbox, in the order of its spec.
-    pub(super) fn bound(&self, owner: &Owner) -> Vec<u16> {
+    /// Returns a sandbox's bound host ports, in the order of its spec.
+    pub(in crate::network) fn bound(&self, owner: &Owner) -> Vec<u16> {
         let bindings = self.bindings.get(owner).into_iter().flatten();
         bindings.map(|binding| binding.host_port).collect()
     }
 
-    /// Finds in the kernel's rules (`known`) which ports lead to a sandbox.
-    pub(super) fn adopt_ports(
+    /// Rebuilds a sandbox's port bindings from the kernel's map elements (`known`).
+    pub(in crate::network) fn adopt_ports(
         &mut self,
         host: &Host,
         known: &[(Vec<u8>, Vec<u8>)],
@@ -30,7 +30,7 @@ impl Gateway {
     ) {
         let bindings = self.bindings.entry(owner.clone()).or_default();
         for port in ports {
-            let at = port.place(target.published_at);
+            let at = port.host_address(target.published_at);
             let to = (target.addr, port.target);
             let found = known
                 .iter()
@@ -38,18 +38,18 @@ impl Gateway {
                     let number = found.get(found.len().checked_sub(4)?..)?;
                     let number = u16::from_be_bytes(number.get(..2)?.try_into().ok()?);
                     (*found == key(at, port.protocol, number)
-                        && *value == place(to)
+                        && *value == encode_target(to)
                         && (port.published == 0 || port.published == number))
                         .then_some(number)
                 })
                 .find(|found| !bindings.iter().any(|b| b.host_port == *found));
-            // If the rules are gone, the spec may say it too.
+            // If the rules are gone, fall back to the port in the spec.
             let host_port = found.unwrap_or(port.published);
             let held = match host_port {
                 0 => continue,
-                _ => hold(host, port.protocol, host_port, at),
+                _ => reserve(host, port.protocol, host_port, at),
             };
-            // Taken meanwhile by a program of the host: a rule that is there keeps its effect.
+            // If another process took the port meanwhile, keep the binding only if its rule exists.
             if held.is_err() && found.is_none() {
                 continue;
             }
@@ -63,9 +63,9 @@ impl Gateway {
         }
     }
 
-    /// Publishes ports of a sandbox on the host: all of them, or none. Returns the host's port numbers in order. Those that
-    /// are published already are not touched.
-    pub(super) fn publish(
+    /// Publishes all of a sandbox's ports or none, and returns the host port numbers in order.
+    /// Changes nothing if exactly these ports are already published.
+    pub(in crate::network) fn publish(
         &mut self,
         host: &Host,
         owner: &Owner,
@@ -75,7 +75,7 @@ impl Gateway {
         if let Some(bindings) = self.bindings.get(owner)
             && bindings.len() == ports.len()
             && bindings.iter().zip(ports).all(|(binding, port)| {
-                binding.serves(port, target.addr, port.place(target.published_at))
+                binding.serves(port, target.addr, port.host_address(target.published_at))
             })
         {
             return Ok(self.bound(owner));
@@ -83,7 +83,7 @@ impl Gateway {
         self.unpublish(host, owner)?;
         let mut bindings: Vec<Binding> = Vec::new();
         for port in ports {
-            let at = port.place(target.published_at);
+            let at = port.host_address(target.published_at);
             let taken = || {
                 let program = host.run(|| program_at(port.protocol, port.published));
                 NetworkError::PortTaken {
@@ -91,12 +91,12 @@ impl Gateway {
                     program: program.ok().flatten().unwrap_or_default(),
                 }
             };
-            // Not every port of ours has a socket that would refuse.
+            // Check our bindings too, because some have no socket that would make the bind fail.
             let mut ours = self.bindings.values().flatten().chain(&bindings);
             if port.published != 0 && ours.any(|b| b.excludes(port.protocol, port.published, at)) {
                 return Err(taken());
             }
-            let held = hold(host, port.protocol, port.published, at);
+            let held = reserve(host, port.protocol, port.published, at);
             let (holder, host_port) = held.map_err(|error| match (error.raw_os_error(), at) {
                 (Some(libc::EADDRINUSE), _) => taken(),
                 (Some(libc::EADDRNOTAVAIL), Some(at)) => NetworkError::Invalid(format!(
@@ -121,14 +121,14 @@ impl Gateway {
             .map_err(failed_to("publish a port"))?;
         let opened = bindings.iter().map(|binding| binding.host_port).collect();
         host.nft
-            .forget_datagrams(&opened)
-            .map_err(failed_to("forget the flows of a published port"))?;
+            .delete_udp_flows(&opened)
+            .map_err(failed_to("delete the conntrack entries of a published port"))?;
         self.bindings.insert(owner.clone(), bindings);
         Ok(self.bound(owner))
     }
 
-    /// Takes all ports of a sandbox back.
-    pub(super) fn unpublish(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
+    /// Unpublishes all ports of a sandbox.
+    pub(in crate::network) fn unpublish(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
         let bindings = self.bindings.get(owner).map(Vec::as_slice);
         let Some(bindings @ [first, ..]) = bindings else {
             return Ok(());
@@ -138,7 +138,7 @@ impl Gateway {
             batch.remove_elements(map, &[element]);
         }
         ignore_gone(host.nft.commit(batch)).map_err(failed_to("withdraw a published port"))?;
-        // A stream of datagrams would follow its old translation for ever, past the port's next owner.
+        // Delete UDP conntrack entries, or an active flow would never reach the port's next owner.
         let udp: Vec<IpAddr> = bindings
             .iter()
             .filter(|binding| i32::from(binding.protocol) == libc::IPPROTO_UDP)
@@ -149,9 +149,9 @@ impl Gateway {
             return Ok(());
         }
         host.nft
-            .forget_connections(|protocol, _, answers| {
-                i32::from(protocol) == libc::IPPROTO_UDP && udp.contains(&answers)
+            .delete_connections(|protocol, _, reply_source| {
+                i32::from(protocol) == libc::IPPROTO_UDP && udp.contains(&reply_source)
             })
-            .map_err(failed_to("forget the flows of a published port"))
+            .map_err(failed_to("delete the conntrack entries of a published port"))
     }
 }
