@@ -1,11 +1,10 @@
-//! What a node keeps, and how it is made durable: databases of ordered keys, and
-//! files that are replaced whole.
+//! Durable storage of a node: ordered key-value databases and atomically replaced files.
 //!
-//! [`SystemDisk`] in production: sled, and the machine's files. A simulation puts
-//! a disk here that loses what was not synced. Nothing here knows what is stored.
+//! Production uses [`SystemDisk`]: sled and the host's file system. Simulations substitute a disk
+//! that loses unsynced writes. This crate does not interpret the stored data.
 //!
-//! Whatever waits for a disk is an `async` function that on the system's disk
-//! blocks its thread and never yields: such work runs where [`Threads`] says.
+//! Operations that wait for the disk are `async` functions, but on [`SystemDisk`] they block their
+//! thread and never yield. [`Threads`] selects the threads that run them.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
@@ -20,76 +19,77 @@ use std::sync::Arc;
 
 pub use system::SystemDisk;
 #[cfg(feature = "testing")]
-pub use system::leave_out_syncs;
-pub use threads::{Blocking, Started, Threads};
+pub use system::disable_syncs;
+pub use threads::{Blocking, WorkerHandle, Threads};
 
 /// The files and databases of one host.
 ///
-/// What is written is visible at once and durable after a sync; names, after a sync of their directory.
+/// Writes are visible at once and durable after a sync. File names are durable after a sync of
+/// their directory.
 #[async_trait::async_trait]
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
-    /// Makes a directory with its parents, for this user only, durably; one that is there is fine.
+    /// Durably creates a directory and its parents with mode 0700. Succeeds if it already exists.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Removes a directory with all that is in it.
+    /// Removes a directory recursively.
     ///
     /// # Errors
-    /// The system's; [`io::ErrorKind::NotFound`] when there is none.
+    /// Fails on an I/O error, with [`io::ErrorKind::NotFound`] if the directory does not exist.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     async fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// What is in a directory.
+    /// Lists the entries of a directory.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Whether there is a file or directory.
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> bool;
 
-    /// The whole of a file.
+    /// Reads a whole file.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
-    /// How many bytes a file has.
+    /// Returns the size of a file in bytes.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn size(&self, path: &Path) -> io::Result<u64>;
 
-    /// A file to write to: what is there, or a new empty one.
+    /// Opens a file for writing without truncating it, and creates it if it is missing.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// The system's; [`io::ErrorKind::NotFound`] when there is none.
+    /// Fails on an I/O error, with [`io::ErrorKind::NotFound`] if the file does not exist.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Gives a file another name, in place of a file that may have it.
+    /// Renames a file, replacing any existing file at `to`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Opens or makes the database in `dir`, with its directory's and the directory's own name durable.
-    /// Waits for a predecessor in this process that is still being closed.
+    /// Opens or creates the database in `dir`, and makes `dir` and its entries durable. Waits if an
+    /// earlier handle in this process is still closing the database.
     ///
     /// # Errors
-    /// It cannot be opened, or what is there cannot be read.
+    /// Fails if the database cannot be opened or its content cannot be read.
     async fn database(
         &self,
         dir: &Path,
@@ -100,125 +100,126 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 /// An open file.
 #[async_trait::async_trait]
 pub trait File: fmt::Debug + Send + Sync + 'static {
-    /// Writes all of this there.
+    /// Writes all of `bytes` at `offset`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Returns when everything written is durable, with the length.
+    /// Makes all written data and the file's length durable.
     ///
     /// # Errors
-    /// The system's; what is durable is not known then.
+    /// Fails on an I/O error; it is then unknown which writes are durable.
     async fn sync(&self) -> io::Result<()>;
 }
 
-/// Why a database does not do what it is asked.
+/// An error of a database operation.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    /// What is stored is not what was written.
+    /// The stored data is corrupt.
     #[error("{0}")]
     Corrupt(String),
-    /// The system's.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Trees of ordered keys. Clones of its trees share it; it is closed with the last of them.
+/// A database of ordered key-value trees. It stays open until its last tree handle is dropped.
 #[async_trait::async_trait]
 pub trait Database: fmt::Debug + Send + Sync + 'static {
-    /// The tree of this name, made if it is not there; `None` is the one that is always there.
+    /// Opens the named tree, creating it if necessary. `None` selects the default tree.
     ///
     /// # Errors
-    /// It cannot be read or made.
+    /// Fails if the tree cannot be read or created.
     fn tree(&self, name: Option<&str>) -> Result<Box<dyn Tree>, DatabaseError>;
 
-    /// Returns when everything written before is durable.
+    /// Makes all earlier writes durable.
     ///
     /// # Errors
-    /// What is durable is not known then: nothing more must be written.
+    /// Fails on an I/O error. It is then unknown which writes are durable, and the caller must
+    /// stop writing.
     async fn sync(&self) -> Result<(), DatabaseError>;
 
-    /// The file that errors are about.
+    /// Returns the path of the database file, for error messages.
     fn path(&self) -> &Path;
 }
 
-/// Keys and values, one pair after the other.
+/// An iterator over key-value pairs.
 pub type Pairs =
     Box<dyn DoubleEndedIterator<Item = Result<(Vec<u8>, Vec<u8>), DatabaseError>> + Send>;
 
-/// What is to become of each key: its new value, or none.
+/// A batch of writes: each key with its new value, or `None` to remove the key.
 pub type Changes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// Keys in order.
+/// An ordered key-value map in a [`Database`].
 pub trait Tree: fmt::Debug + Send + Sync + 'static {
-    /// A value.
+    /// Returns the value of a key.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the value cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DatabaseError>;
 
     /// Writes a value.
     ///
     /// # Errors
-    /// It is not known whether it is there.
+    /// Fails on a database error; the value may or may not have been written.
     fn put(&self, key: &[u8], value: Vec<u8>) -> Result<(), DatabaseError>;
 
-    /// Removes a key; one that is not there is fine.
+    /// Removes a key. Succeeds if the key does not exist.
     ///
     /// # Errors
-    /// It is not known whether it is there.
+    /// Fails on a database error; the key may or may not have been removed.
     fn remove(&self, key: &[u8]) -> Result<(), DatabaseError>;
 
-    /// Makes all of these changes, or none if a crash comes between.
+    /// Applies a batch atomically: after a crash, either all changes are present or none.
     ///
     /// # Errors
-    /// It is not known whether they are made.
+    /// Fails on a database error; the batch may or may not have been applied.
     fn apply(&self, changes: Changes) -> Result<(), DatabaseError>;
 
-    /// The pairs between these keys, in order. Changes made meanwhile may be seen or not.
+    /// Iterates over a key range in order. Concurrent writes may or may not be visible.
     fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Pairs;
 }
 
-/// Bytes of a [`Replacement`] that are not durable yet, at most. Who else waits for this disk waits for
-/// these, too, and not for hundreds of megabytes.
+/// Maximum unsynced bytes of a [`Replacement`]. Other syncs on the same disk wait for these bytes
+/// too, so hundreds of megabytes must not accumulate.
 const UNSYNCED_MAX: u64 = 4 << 20;
 
-/// A file that is being written, and takes the place of the one that is there when it is whole.
+/// A temporary file that atomically replaces its target once it is complete.
 #[derive(Debug)]
 pub struct Replacement<'a> {
     disk: &'a dyn Disk,
     path: &'a Path,
-    aside: &'a Path,
+    temp_path: &'a Path,
     file: Box<dyn File>,
     offset: u64,
     synced: u64,
 }
 
 impl<'a> Replacement<'a> {
-    /// Begins an empty one. `aside` is the name it has until it is whole.
+    /// Creates an empty file at `temp_path`; [`Replacement::finish`] renames it to `path`.
     ///
     /// # Errors
-    /// The system's.
-    pub fn begin(disk: &'a dyn Disk, path: &'a Path, aside: &'a Path) -> io::Result<Self> {
-        match disk.remove(aside) {
+    /// Fails on an I/O error.
+    pub fn begin(disk: &'a dyn Disk, path: &'a Path, temp_path: &'a Path) -> io::Result<Self> {
+        match disk.remove(temp_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
         Ok(Self {
             disk,
             path,
-            aside,
-            file: disk.open(aside)?,
+            temp_path,
+            file: disk.open(temp_path)?,
             offset: 0,
             synced: 0,
         })
     }
 
-    /// Writes all of this behind what was written before.
+    /// Appends `bytes` to the file.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     pub async fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;
@@ -229,13 +230,13 @@ impl<'a> Replacement<'a> {
         Ok(())
     }
 
-    /// Puts it in its place, durably: a crash leaves the old file or this one.
+    /// Durably replaces the target. A crash leaves either the old file or the new one.
     ///
     /// # Errors
-    /// The system's; the old file is there then, or this one.
+    /// Fails on an I/O error; the target is then either the old file or the new one.
     pub async fn finish(self) -> io::Result<()> {
         self.file.sync().await?;
-        self.disk.rename(self.aside, self.path)?;
+        self.disk.rename(self.temp_path, self.path)?;
         match self.path.parent() {
             Some(dir) => self.disk.sync_dir(dir).await,
             None => Ok(()),
@@ -243,17 +244,17 @@ impl<'a> Replacement<'a> {
     }
 }
 
-/// Puts a file with this content in the place of the one that is there, as a [`Replacement`] does.
+/// Atomically replaces the file at `path` with `content`, using a [`Replacement`].
 ///
 /// # Errors
-/// The system's; the old one is there then, or the new one.
+/// Fails on an I/O error; the target is then either the old file or the new one.
 pub async fn replace(
     disk: &dyn Disk,
     path: &Path,
-    aside: &Path,
+    temp_path: &Path,
     content: &[&[u8]],
 ) -> io::Result<()> {
-    let mut file = Replacement::begin(disk, path, aside)?;
+    let mut file = Replacement::begin(disk, path, temp_path)?;
     for part in content {
         file.append(part).await?;
     }

@@ -1,9 +1,9 @@
-//! A disk in memory that knows what was synced: for tests and simulations.
+//! An in-memory disk that tracks what was synced, for tests and simulations.
 //!
-//! [`MemoryDisk::crash`] leaves what a power cut would: everything synced, and of the rest, by
-//! dice, a beginning of it in the order in which it was written (per database; per name), with
-//! files torn between sectors. Databases apply a batch whole or not at all, as sled does.
-//! Directories themselves are durable at once, and what [`Disk::remove_dir`] removes stays removed.
+//! [`MemoryDisk::crash`] simulates a power cut. It keeps all synced data and a random prefix of the
+//! unsynced writes (per database, and of the directory changes), and tears files at sector
+//! boundaries. Database batches are atomic, as in sled. Creating and removing a directory is
+//! durable at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -16,31 +16,31 @@ use parking_lot::Mutex;
 
 use crate::{Changes, Database, DatabaseError, Disk, File, Pairs, Tree};
 
-/// Sectors are written whole.
+/// Sector size in bytes. A write of one sector is atomic.
 const SECTOR: usize = 512;
 
-/// How long a disk takes, and when it fails.
+/// Hooks that inject latency and errors into a [`MemoryDisk`].
 #[async_trait::async_trait]
-pub trait Weather: Send + Sync + 'static {
-    /// Before a sync of this file, directory or database counts; an error fails it.
+pub trait FaultInjector: Send + Sync + 'static {
+    /// Runs before a sync of the file, directory or database at `path` takes effect.
     ///
     /// # Errors
-    /// What the caller gets; nothing is durable by it then.
+    /// An error is returned to the caller of the sync, which then makes nothing durable.
     async fn sync(&self, path: &Path) -> io::Result<()>;
 
-    /// Before a write; an error fails it, and nothing is written.
+    /// Runs before a write to `path`.
     ///
     /// # Errors
-    /// What the caller gets.
+    /// An error is returned to the caller of the write, which then writes nothing.
     fn write(&self, path: &Path) -> io::Result<()>;
 }
 
-/// Everything at once, and nothing fails.
+/// A [`FaultInjector`] that adds no latency and no errors.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Calm;
+pub struct NoFaults;
 
 #[async_trait::async_trait]
-impl Weather for Calm {
+impl FaultInjector for NoFaults {
     async fn sync(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }
@@ -50,11 +50,11 @@ impl Weather for Calm {
     }
 }
 
-/// The disk. Clones share it.
+/// An in-memory disk. Clones share the same contents.
 #[derive(Clone)]
 pub struct MemoryDisk {
     state: Arc<Mutex<State>>,
-    weather: Arc<dyn Weather>,
+    faults: Arc<dyn FaultInjector>,
 }
 
 impl fmt::Debug for MemoryDisk {
@@ -68,8 +68,8 @@ struct State {
     dirs: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
-    /// Changes of names that are not durable, in order.
-    naming: Vec<Naming>,
+    /// Unsynced directory changes, oldest first.
+    dir_changes: Vec<DirChange>,
     files: BTreeMap<u64, Content>,
     next_file: u64,
     databases: BTreeMap<PathBuf, Trees>,
@@ -77,13 +77,13 @@ struct State {
 }
 
 #[derive(Clone)]
-enum Naming {
+enum DirChange {
     Link(PathBuf, u64),
     Unlink(PathBuf),
     Rename(PathBuf, PathBuf, u64),
 }
 
-impl Naming {
+impl DirChange {
     fn is_in(&self, dir: &Path) -> bool {
         let (Self::Link(path, _) | Self::Unlink(path) | Self::Rename(_, path, _)) = self;
         path.parent() == Some(dir)
@@ -117,7 +117,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 struct Trees {
     now: BTreeMap<String, Map>,
     durable: BTreeMap<String, Map>,
-    /// Changes that are not durable, oldest first, and the number of the first.
+    /// Unsynced batches, oldest first. `first` is the sequence number of the oldest.
     pending: VecDeque<(String, Changes)>,
     first: u64,
 }
@@ -142,8 +142,8 @@ impl Trees {
         self.pending.push_back((name.to_owned(), changes));
     }
 
-    /// The first `count` changes that are pending become durable.
-    fn settle(&mut self, count: usize) {
+    /// Makes the first `count` pending batches durable.
+    fn make_durable(&mut self, count: usize) {
         for (name, changes) in self.pending.drain(..count.min(self.pending.len())) {
             apply(&mut self.durable, &name, &changes);
             self.first += 1;
@@ -153,38 +153,38 @@ impl Trees {
 
 impl Default for MemoryDisk {
     fn default() -> Self {
-        Self::new(Arc::new(Calm))
+        Self::new(Arc::new(NoFaults))
     }
 }
 
 impl MemoryDisk {
-    /// An empty one.
+    /// Creates an empty disk.
     #[must_use]
-    pub fn new(weather: Arc<dyn Weather>) -> Self {
+    pub fn new(faults: Arc<dyn FaultInjector>) -> Self {
         Self {
             state: Arc::default(),
-            weather,
+            faults,
         }
     }
 
-    /// How many syncs have been completed.
+    /// Returns the number of completed syncs.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.state.lock().synced
     }
 
-    /// Everything is gone, as on a new machine.
+    /// Erases the whole disk.
     pub fn wipe(&self) {
         *self.state.lock() = State::default();
     }
 
-    /// What a power cut leaves. `dice(n)` chooses a number from 0 to `n`, both included: always 0
-    /// keeps only what was synced, always `n` loses nothing. Whoever used the disk must be gone.
-    pub fn crash(&self, dice: &mut dyn FnMut(usize) -> usize) {
+    /// Simulates a power cut. `choose(n)` picks a number in `0..=n`: always 0 keeps only synced
+    /// data, always `n` loses nothing. All users of the disk must have stopped.
+    pub fn crash(&self, choose: &mut dyn FnMut(usize) -> usize) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        let survive = dice(state.naming.len());
-        for change in state.naming.drain(..).take(survive) {
+        let survive = choose(state.dir_changes.len());
+        for change in state.dir_changes.drain(..).take(survive) {
             change.apply(&mut state.durable_names);
         }
         state.names = state.durable_names.clone();
@@ -192,9 +192,9 @@ impl MemoryDisk {
         state.files.retain(|file, _| named.contains(file));
         for content in state.files.values_mut() {
             if content.data != content.durable {
-                // Sectors from the beginning are the new ones, the rest are the old ones.
+                // The leading sectors hold the new data, the others the old data.
                 let sectors = content.data.len().div_ceil(SECTOR);
-                let kept = match dice(sectors) {
+                let kept = match choose(sectors) {
                     all if all == sectors => content.data.len(),
                     some => some * SECTOR,
                 };
@@ -207,8 +207,8 @@ impl MemoryDisk {
             }
         }
         for trees in state.databases.values_mut() {
-            let survive = dice(trees.pending.len());
-            trees.settle(survive);
+            let survive = choose(trees.pending.len());
+            trees.make_durable(survive);
             trees.first += trees.pending.len() as u64;
             trees.pending.clear();
             trees.now = trees.durable.clone();
@@ -223,14 +223,14 @@ fn not_found(path: &Path) -> io::Error {
 #[async_trait::async_trait]
 impl Disk for MemoryDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.weather.write(dir)?;
+        self.faults.write(dir)?;
         let mut state = self.state.lock();
         state.dirs.extend(dir.ancestors().map(Path::to_owned));
         Ok(())
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        self.weather.write(dir)?;
+        self.faults.write(dir)?;
         let mut state = self.state.lock();
         if !state.dirs.contains(dir) {
             return Err(not_found(dir));
@@ -238,30 +238,30 @@ impl Disk for MemoryDisk {
         state.dirs.retain(|path| !path.starts_with(dir));
         state.names.retain(|path, _| !path.starts_with(dir));
         state.durable_names.retain(|path, _| !path.starts_with(dir));
-        let inside = |naming: &Naming| {
-            let (Naming::Link(path, _) | Naming::Unlink(path) | Naming::Rename(_, path, _)) =
-                naming;
+        let inside = |change: &DirChange| {
+            let (DirChange::Link(path, _) | DirChange::Unlink(path) | DirChange::Rename(_, path, _)) =
+                change;
             path.starts_with(dir)
         };
-        state.naming.retain(|naming| !inside(naming));
+        state.dir_changes.retain(|change| !inside(change));
         state.databases.retain(|path, _| !path.starts_with(dir));
         Ok(())
     }
 
     async fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let count = self.state.lock().naming.len();
-        self.weather.sync(dir).await?;
+        let count = self.state.lock().change.len();
+        self.faults.sync(dir).await?;
         let mut state = self.state.lock();
         let state = &mut *state;
         let mut left = Vec::new();
-        for (number, change) in state.naming.drain(..).enumerate() {
+        for (number, change) in state.dir_changes.drain(..).enumerate() {
             if number < count && change.is_in(dir) {
                 change.apply(&mut state.durable_names);
             } else {
                 left.push(change);
             }
         }
-        state.naming = left;
+        state.dir_changes = left;
         state.synced += 1;
         Ok(())
     }
@@ -297,7 +297,7 @@ impl Disk for MemoryDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        self.weather.write(path)?;
+        self.faults.write(path)?;
         let mut state = self.state.lock();
         let file = match state.names.get(path) {
             Some(&file) => file,
@@ -306,7 +306,7 @@ impl Disk for MemoryDisk {
                 state.next_file += 1;
                 state.files.insert(file, Content::default());
                 state.names.insert(path.to_owned(), file);
-                state.naming.push(Naming::Link(path.to_owned(), file));
+                state.dir_changes.push(DirChange::Link(path.to_owned(), file));
                 file
             }
         };
@@ -318,20 +318,20 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.weather.write(path)?;
+        self.faults.write(path)?;
         let mut state = self.state.lock();
         state.names.remove(path).ok_or_else(|| not_found(path))?;
-        state.naming.push(Naming::Unlink(path.to_owned()));
+        state.dir_changes.push(DirChange::Unlink(path.to_owned()));
         Ok(())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.weather.write(to)?;
+        self.faults.write(to)?;
         let mut state = self.state.lock();
         let file = state.names.remove(from).ok_or_else(|| not_found(from))?;
         state.names.insert(to.to_owned(), file);
-        let change = Naming::Rename(from.to_owned(), to.to_owned(), file);
-        state.naming.push(change);
+        let change = DirChange::Rename(from.to_owned(), to.to_owned(), file);
+        state.dir_changes.push(change);
         Ok(())
     }
 
@@ -357,9 +357,9 @@ struct MemoryFile {
 #[async_trait::async_trait]
 impl File for MemoryFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.disk.weather.write(&self.path)?;
+        self.disk.faults.write(&self.path)?;
         let mut state = self.disk.state.lock();
-        // Whatever is written to a file that has no name any more is nobody's.
+        // Writes to a file that no longer exists are discarded.
         if let Some(content) = state.files.get_mut(&self.file) {
             let start = usize::try_from(offset).map_err(io::Error::other)?;
             let end = start + bytes.len();
@@ -379,7 +379,7 @@ impl File for MemoryFile {
                 .get(&self.file)
                 .map(|content| content.data.clone())
         };
-        self.disk.weather.sync(&self.path).await?;
+        self.disk.faults.sync(&self.path).await?;
         let mut state = self.disk.state.lock();
         state.synced += 1;
         if let (Some(content), Some(data)) = (state.files.get_mut(&self.file), data) {
@@ -412,12 +412,12 @@ impl Database for MemoryDatabase {
             let trees = state.databases.get(&self.dir);
             trees.map_or(0, |trees| trees.first + trees.pending.len() as u64)
         };
-        self.disk.weather.sync(&self.path).await?;
+        self.disk.faults.sync(&self.path).await?;
         let mut state = self.disk.state.lock();
         state.synced += 1;
         if let Some(trees) = state.databases.get_mut(&self.dir) {
             let count = upto.saturating_sub(trees.first);
-            trees.settle(usize::try_from(count).unwrap_or(usize::MAX));
+            trees.make_durable(usize::try_from(count).unwrap_or(usize::MAX));
         }
         Ok(())
     }
@@ -451,7 +451,7 @@ impl Tree for MemoryTree {
     }
 
     fn apply(&self, changes: Changes) -> Result<(), DatabaseError> {
-        self.disk.weather.write(&self.dir)?;
+        self.disk.faults.write(&self.dir)?;
         let mut state = self.disk.state.lock();
         if let Some(trees) = state.databases.get_mut(&self.dir) {
             trees.change(&self.name, changes);
@@ -470,7 +470,7 @@ impl Tree for MemoryTree {
     }
 }
 
-/// What is left of a range: each step looks at the tree as it is then.
+/// A range iterator that is not a snapshot: each step reads the current tree.
 struct MemoryPairs {
     disk: MemoryDisk,
     dir: PathBuf,

@@ -1,13 +1,17 @@
-//! The machine's own disk: plain files, and sled for the databases.
+//! The host's disk: plain files, and sled for databases.
 //!
-//! sled calls what it has written "stable" after `sync_file_range`, which makes
-//! nothing durable, and from then on may write over what it has moved elsewhere:
-//! an fdatasync later would not bring it back. So [`sync_file_range`] is ours
-//! here, and syncs; so is [`rename`], which keeps the name of sled's own index. What
-//! sled leaves when it is cut short while it is made or opened is dealt with before it
-//! sees it. A sled page over 128 KiB becomes a file in `blobs/` that nothing syncs;
-//! keeping values far below that is the caller's affair. sled reports some damage by a
-//! panic, which is caught here.
+//! Works around these weaknesses of sled:
+//!
+//! - sled treats data as stable after `sync_file_range`, which makes nothing durable, and may then
+//!   overwrite the previous copy; a later fdatasync cannot restore it. This module therefore
+//!   overrides libc's [`sync_file_range`] with a real sync, and libc's [`rename`] to make the name
+//!   of sled's index file durable.
+//! - A crash while sled creates or opens a database leaves partial files. They are removed before
+//!   sled opens the database again.
+//! - sled panics on some kinds of corruption. The panics are caught and returned as errors.
+//!
+//! sled stores a page over 128 KiB as a file in `blobs/` and never syncs it, so callers must keep
+//! values far below that size.
 
 use std::ffi::{CStr, OsStr};
 use std::fs;
@@ -23,17 +27,17 @@ use std::time::{Duration, Instant};
 
 use crate::{Changes, Database, DatabaseError, Disk, File, Pairs, Tree};
 
-/// How long a lock left by a predecessor that is still being dropped is waited for.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-/// Between two looks at the lock, which cannot be waited for.
-const LOCK_LOOK: Duration = Duration::from_millis(20);
+/// Maximum wait for the database lock, which an earlier handle holds until it is fully dropped.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between attempts to take the database lock; sled offers no blocking wait.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The machine's disk.
+/// The host's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemDisk;
 
 impl SystemDisk {
-    /// To give away.
+    /// Returns this disk as a shared trait object.
     #[must_use]
     pub fn shared() -> Arc<dyn Disk> {
         Arc::new(Self)
@@ -51,7 +55,7 @@ impl Disk for SystemDisk {
             Err(_) if dir.is_dir() => {}
             result => result?,
         }
-        // Also of one that was there: whoever made it may have been killed before this.
+        // Sync even if the directory existed: its creator may have been killed before syncing.
         sync_dir(parent(dir)?)
     }
 
@@ -103,13 +107,13 @@ impl Disk for SystemDisk {
         dir: &Path,
         cache_bytes: u64,
     ) -> Result<Arc<dyn Database>, DatabaseError> {
-        sled_syncs()?;
+        check_overrides()?;
         let path = dir.join("db");
         if !path.exists() {
-            make_sled(self, dir)?;
+            create_sled(self, dir)?;
         }
         let db = open_sled(dir, cache_bytes)?;
-        // sled has renamed and deleted.
+        // sled renames and deletes files while opening.
         sync_dir(dir)?;
         Ok(Arc::new(Sled { db, path }))
     }
@@ -117,7 +121,7 @@ impl Disk for SystemDisk {
 
 fn parent(path: &Path) -> io::Result<&Path> {
     match path.parent() {
-        // A relative path of one part.
+        // A relative path with a single component.
         Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
         Some(parent) => Ok(parent),
         None => Err(io::ErrorKind::InvalidInput.into()),
@@ -125,20 +129,20 @@ fn parent(path: &Path) -> io::Result<&Path> {
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
-    if syncs_are_left_out() {
+    if syncs_disabled() {
         return Ok(());
     }
     fs::File::open(dir).and_then(|handle| handle.sync_all())
 }
 
-/// How often sled has called them.
-static SLED_SYNCED: AtomicU64 = AtomicU64::new(0);
+/// Number of calls to the overrides of `sync_file_range` and `rename`.
+static OVERRIDE_CALLS: AtomicU64 = AtomicU64::new(0);
 
-/// In the place of libc's, for sled, which takes it for a sync of the range: here it is one, of the
-/// whole file, with its length. Nothing else of a node calls it. The linker takes what a program
-/// defines before what libc does; for a static program it is told to (`daemon/build.rs`).
-// SAFETY: the signature is libc's, and so is all that a caller may rely on: what was written is on
-// its way to the disk, or there is an error.
+/// Overrides libc's `sync_file_range`, which sled mistakes for a durable sync, with an fdatasync of
+/// the whole file. Nothing else in a node calls it. The linker prefers a program's own symbols to
+/// libc's; static builds wrap the symbol instead (`daemon/build.rs`).
+// SAFETY: the signature is libc's, and libc's guarantee holds: writeback of the data has started,
+// or an error is returned.
 #[cfg_attr(not(target_feature = "crt-static"), unsafe(no_mangle))]
 #[cfg_attr(
     target_feature = "crt-static",
@@ -150,32 +154,33 @@ pub extern "C" fn sync_file_range(
     _length: libc::off64_t,
     _flags: libc::c_uint,
 ) -> libc::c_int {
-    SLED_SYNCED.fetch_add(1, Ordering::Relaxed);
-    if syncs_are_left_out() {
+    OVERRIDE_CALLS.fetch_add(1, Ordering::Relaxed);
+    if syncs_disabled() {
         return 0;
     }
-    // SAFETY: takes any number, and fails for one that is no open file.
+    // SAFETY: fdatasync accepts any integer and fails if it is not an open file descriptor.
     unsafe { libc::fdatasync(file) }
 }
 
-/// In the place of libc's, for sled: a new index of its own must have its name for good before sled
-/// wipes segments that it no longer needs by that index, or the old index finds a hole where the log
-/// goes on, and sled drops everything behind it. All other files are renamed as ever.
+/// Overrides libc's `rename` to sync the directory after sled renames its index file (`snap.*`).
+/// The new name must be durable before sled erases the segments that the new index no longer needs.
+/// Otherwise, after a crash, the old index finds a hole in the log and sled drops all later data.
+/// Other files are renamed as usual.
 ///
 /// # Safety
-/// As libc's: both are strings that end with a zero.
-// SAFETY: does what libc's does, by another of its functions; then at most fails where libc's would
-// not, as it may.
+/// As for libc's `rename`: both pointers must point to NUL-terminated strings.
+// SAFETY: behaves like libc's `rename`, by calling `renameat`. It can fail in additional cases,
+// which the contract allows.
 #[cfg_attr(not(target_feature = "crt-static"), unsafe(no_mangle))]
 #[cfg_attr(target_feature = "crt-static", unsafe(export_name = "__wrap_rename"))]
 pub unsafe extern "C" fn rename(from: *const libc::c_char, to: *const libc::c_char) -> libc::c_int {
-    SLED_SYNCED.fetch_add(1, Ordering::Relaxed);
-    // SAFETY: the caller's strings, for the same use.
+    OVERRIDE_CALLS.fetch_add(1, Ordering::Relaxed);
+    // SAFETY: the caller guarantees that both strings are valid.
     let renamed = unsafe { libc::renameat(libc::AT_FDCWD, from, libc::AT_FDCWD, to) };
     if renamed != 0 {
         return renamed;
     }
-    // SAFETY: it was good enough for renameat.
+    // SAFETY: `to` is a valid C string, as renameat required.
     let to = unsafe { CStr::from_ptr(to) };
     let to = Path::new(OsStr::from_bytes(to.to_bytes()));
     let index = |name: &OsStr| name.as_bytes().starts_with(b"snap.");
@@ -185,58 +190,58 @@ pub unsafe extern "C" fn rename(from: *const libc::c_char, to: *const libc::c_ch
     match parent(to).and_then(sync_dir) {
         Ok(()) => 0,
         Err(error) => {
-            // SAFETY: this thread's own.
+            // SAFETY: errno is thread-local.
             unsafe { *libc::__errno_location() = error.raw_os_error().unwrap_or(libc::EIO) };
             -1
         }
     }
 }
 
-/// Makes sure that what sled calls are the functions above.
-fn sled_syncs() -> io::Result<()> {
-    let before = SLED_SYNCED.load(Ordering::Relaxed);
-    // SAFETY: takes any number, and fails for one that is no open file.
+/// Verifies that sled's calls are linked to the overrides above.
+fn check_overrides() -> io::Result<()> {
+    let before = OVERRIDE_CALLS.load(Ordering::Relaxed);
+    // SAFETY: the call accepts any integer and fails if it is not an open file descriptor.
     unsafe { libc::sync_file_range(-1, 0, 0, 0) };
-    let between = SLED_SYNCED.load(Ordering::Relaxed);
-    // Fails: there is no such name.
+    let between = OVERRIDE_CALLS.load(Ordering::Relaxed);
+    // Always fails; only the call counter matters.
     let _ = fs::rename("", "");
-    if between == before || SLED_SYNCED.load(Ordering::Relaxed) == between {
+    if between == before || OVERRIDE_CALLS.load(Ordering::Relaxed) == between {
         return Err(io::Error::other(
-            "this build writes databases that a power cut would destroy: it calls libc's functions",
+            "this build is not safe against power cuts: it was linked without the overrides of sync_file_range and rename",
         ));
     }
     Ok(())
 }
 
-/// Makes an empty database, all of it or nothing: sled does not sync what it makes, and refuses
-/// a half of it.
+/// Creates an empty database atomically. sled does not sync a new database, and refuses to open a
+/// partially created one.
 #[expect(clippy::disallowed_methods, reason = "only swarmd writes there")]
-fn make_sled(disk: &SystemDisk, dir: &Path) -> Result<(), DatabaseError> {
+fn create_sled(disk: &SystemDisk, dir: &Path) -> Result<(), DatabaseError> {
     disk.create_dir(parent(dir)?)?;
-    let aside = dir.with_extension("making");
-    if aside.exists() {
-        fs::remove_dir_all(&aside)?;
+    let temp_path = dir.with_extension("making");
+    if temp_path.exists() {
+        fs::remove_dir_all(&temp_path)?;
     }
-    disk.create_dir(&aside)?;
-    let db = open_sled(&aside, 1 << 20)?;
-    guarded(|| db.flush())?;
+    disk.create_dir(&temp_path)?;
+    let db = open_sled(&temp_path, 1 << 20)?;
+    catch_panic(|| db.flush())?;
     drop(db);
-    for file in disk.list(&aside)? {
+    for file in disk.list(&temp_path)? {
         if file.is_file() {
             fs::File::open(&file)?.sync_all()?;
         }
     }
-    sync_dir(&aside)?;
-    match fs::rename(&aside, dir) {
-        // What is there is none of ours, or has lost its file: sled makes do with it, and whoever
-        // keeps things in it finds out that they are gone.
+    sync_dir(&temp_path)?;
+    match fs::rename(&temp_path, dir) {
+        // The directory exists but has no database file. sled opens it anyway, and the owner of the
+        // database detects any missing data.
         Err(error)
             if matches!(
                 error.kind(),
                 io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists
             ) =>
         {
-            fs::remove_dir_all(&aside)?;
+            fs::remove_dir_all(&temp_path)?;
         }
         result => result?,
     }
@@ -244,22 +249,22 @@ fn make_sled(disk: &SystemDisk, dir: &Path) -> Result<(), DatabaseError> {
 }
 
 #[cfg(not(feature = "testing"))]
-const fn syncs_are_left_out() -> bool {
+const fn syncs_disabled() -> bool {
     false
 }
 
 #[cfg(feature = "testing")]
-fn syncs_are_left_out() -> bool {
-    LEFT_OUT.load(Ordering::Relaxed)
+fn syncs_disabled() -> bool {
+    SYNCS_DISABLED.load(Ordering::Relaxed)
 }
 
 #[cfg(feature = "testing")]
-static LEFT_OUT: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+static SYNCS_DISABLED: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
 
-/// From now on nothing in this process is synced: what tests of power cuts must find out.
+/// Disables all syncs in this process, to check that the power-cut tests detect the data loss.
 #[cfg(feature = "testing")]
-pub fn leave_out_syncs() {
-    LEFT_OUT.store(true, Ordering::Relaxed);
+pub fn disable_syncs() {
+    SYNCS_DISABLED.store(true, Ordering::Relaxed);
 }
 
 #[async_trait::async_trait]
@@ -269,7 +274,7 @@ impl File for fs::File {
     }
 
     async fn sync(&self) -> io::Result<()> {
-        if syncs_are_left_out() {
+        if syncs_disabled() {
             return Ok(());
         }
         self.sync_data()
@@ -285,11 +290,11 @@ impl From<sled::Error> for DatabaseError {
     }
 }
 
-/// sled reports some damage by a panic.
-fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, DatabaseError> {
+/// Runs a sled operation and converts a panic, which sled raises on some corruption, to an error.
+fn catch_panic<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, DatabaseError> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => Ok(result?),
-        Err(_) => Err(DatabaseError::Corrupt("sled gave up on it".to_owned())),
+        Err(_) => Err(DatabaseError::Corrupt("sled panicked while accessing the database".to_owned())),
     }
 }
 
@@ -299,32 +304,32 @@ fn open_sled(dir: &Path, cache_bytes: u64) -> Result<sled::Db, DatabaseError> {
         .mode(sled::Mode::LowSpace)
         .cache_capacity(cache_bytes)
         .flush_every_ms(None);
-    let give_up = Instant::now() + LOCK_PATIENCE;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        forget_unfinished(dir)?;
-        match guarded(|| config.open()) {
+        remove_unfinished(dir)?;
+        match catch_panic(|| config.open()) {
             Err(DatabaseError::Io(error))
                 if error.kind() == io::ErrorKind::WouldBlock
                     || error.to_string().contains("lock") =>
             {
-                if Instant::now() >= give_up {
+                if Instant::now() >= deadline {
                     return Err(DatabaseError::Io(error));
                 }
-                std::thread::sleep(LOCK_LOOK);
+                std::thread::sleep(LOCK_POLL_INTERVAL);
             }
             result => return result,
         }
     }
 }
 
-/// Removes what sled was writing when it ended, unless another handle still has the database.
-fn forget_unfinished(dir: &Path) -> io::Result<()> {
+/// Removes sled's unfinished `*.generating` files, unless another handle has the database open.
+fn remove_unfinished(dir: &Path) -> io::Result<()> {
     let lock = match fs::File::open(dir.join("db")) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // The same lock as sled's; it is given back before sled takes it.
+    // sled uses the same lock, so it is released again before sled opens the database.
     if lock.try_lock().is_err() {
         return Ok(());
     }
@@ -352,7 +357,7 @@ impl std::fmt::Debug for Sled {
 impl Database for Sled {
     fn tree(&self, name: Option<&str>) -> Result<Box<dyn Tree>, DatabaseError> {
         let tree = match name {
-            Some(name) => guarded(|| self.db.open_tree(name))?,
+            Some(name) => catch_panic(|| self.db.open_tree(name))?,
             None => (*self.db).clone(),
         };
         Ok(Box::new(SledTree {
@@ -362,8 +367,8 @@ impl Database for Sled {
     }
 
     async fn sync(&self) -> Result<(), DatabaseError> {
-        // Waits until all is written, by calls that sync; see above.
-        guarded(|| self.db.flush()).map(drop)
+        // The flush is durable because of the `sync_file_range` override.
+        catch_panic(|| self.db.flush()).map(drop)
     }
 
     fn path(&self) -> &Path {
@@ -373,7 +378,7 @@ impl Database for Sled {
 
 struct SledTree {
     tree: sled::Tree,
-    /// The database is closed with the last handle of it.
+    /// Keeps the database open for as long as this tree exists.
     _db: sled::Db,
 }
 
@@ -389,15 +394,15 @@ impl std::fmt::Debug for SledTree {
 
 impl Tree for SledTree {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DatabaseError> {
-        Ok(guarded(|| self.tree.get(key))?.map(|value| value.to_vec()))
+        Ok(catch_panic(|| self.tree.get(key))?.map(|value| value.to_vec()))
     }
 
     fn put(&self, key: &[u8], value: Vec<u8>) -> Result<(), DatabaseError> {
-        guarded(|| self.tree.insert(key, value)).map(drop)
+        catch_panic(|| self.tree.insert(key, value)).map(drop)
     }
 
     fn remove(&self, key: &[u8]) -> Result<(), DatabaseError> {
-        guarded(|| self.tree.remove(key)).map(drop)
+        catch_panic(|| self.tree.remove(key)).map(drop)
     }
 
     fn apply(&self, changes: Changes) -> Result<(), DatabaseError> {
@@ -408,7 +413,7 @@ impl Tree for SledTree {
                 None => batch.remove(key),
             }
         }
-        guarded(|| self.tree.apply_batch(batch))
+        catch_panic(|| self.tree.apply_batch(batch))
     }
 
     fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Pairs {
@@ -421,7 +426,7 @@ struct SledPairs(sled::Iter);
 type Pair = Result<(Vec<u8>, Vec<u8>), DatabaseError>;
 
 fn pair(next: impl FnOnce() -> Option<sled::Result<(sled::IVec, sled::IVec)>>) -> Option<Pair> {
-    match guarded(|| next().transpose()) {
+    match catch_panic(|| next().transpose()) {
         Ok(pair) => pair.map(|(key, value)| Ok((key.to_vec(), value.to_vec()))),
         Err(error) => Some(Err(error)),
     }
@@ -448,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_sled_did_not_finish_is_no_damage() {
+    fn unfinished_sled_files_are_removed_on_open() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("log");
         let open = || block_on(SystemDisk.database(&dir, 1 << 20)).unwrap();
@@ -457,16 +462,16 @@ mod tests {
             .unwrap()
             .put(b"key", b"value".to_vec())
             .unwrap();
-        // What a crash, or a disk without space, leaves behind.
+        // A crash or a full disk leaves such a file behind.
         let unfinished = dir.join("snap.FFFFFFFFFFFFFFF0.generating");
         fs::write(&unfinished, b"").unwrap();
         let database = open();
         let value = database.tree(None).unwrap().get(b"key").unwrap();
         assert_eq!(value.as_deref(), Some(&b"value"[..]));
         assert!(!unfinished.exists());
-        // Not under the feet of one that is at work.
+        // The file is kept while another handle has the database open.
         fs::write(&unfinished, b"").unwrap();
-        forget_unfinished(&dir).unwrap();
+        remove_unfinished(&dir).unwrap();
         assert!(unfinished.exists());
     }
 }

@@ -1,4 +1,4 @@
-//! Where work that waits for a disk is done.
+//! Selects the threads that run blocking disk I/O.
 
 use std::future::Future;
 
@@ -6,43 +6,43 @@ use futures::executor::block_on;
 use tokio::runtime::Handle;
 use tokio::task::JoinError;
 
-/// Which threads wait for the disk.
+/// The threads that run disk I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Threads {
-    /// Threads of their own, so that nothing else waits with them.
+    /// Dedicated threads, so that disk I/O blocks no other work.
     #[default]
-    Own,
-    /// Tasks on the runtime of the caller, for a disk that waits without blocking: with these, all
-    /// that a node does is done by one thread, one step after the other.
-    Callers,
+    Dedicated,
+    /// Async tasks on the caller's runtime, for a disk that never blocks. This lets a simulation
+    /// run a whole node sequentially on one thread.
+    CallerRuntime,
 }
 
 impl Threads {
-    /// Starts a worker that goes on until its future ends.
+    /// Starts a worker that runs `work` to completion.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// Fails if the thread cannot be created.
     ///
     /// # Panics
-    /// Tasks need a runtime around the caller.
+    /// With [`Threads::CallerRuntime`], panics if called outside a tokio runtime.
     pub fn start(
         self,
         name: &str,
         work: impl Future<Output = ()> + Send + 'static,
-    ) -> std::io::Result<Started> {
+    ) -> std::io::Result<WorkerHandle> {
         match self {
-            Self::Own => std::thread::Builder::new()
+            Self::Dedicated => std::thread::Builder::new()
                 .name(name.to_owned())
                 .spawn(move || block_on(work))
-                .map(Started::Thread),
-            Self::Callers => Ok(Started::Task(tokio::spawn(work))),
+                .map(WorkerHandle::Thread),
+            Self::CallerRuntime => Ok(WorkerHandle::Task(tokio::spawn(work))),
         }
     }
 
-    /// For single pieces of work, on the runtime around the caller.
+    /// Returns an executor for one-off disk operations, bound to the current runtime.
     ///
     /// # Panics
-    /// There is none.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn blocking(self) -> Blocking {
         Blocking {
@@ -52,17 +52,17 @@ impl Threads {
     }
 }
 
-/// What [`Threads::start`] has started.
+/// The handle of a worker started by [`Threads::start`].
 #[derive(Debug)]
-pub enum Started {
-    /// A thread.
+pub enum WorkerHandle {
+    /// A dedicated thread.
     Thread(std::thread::JoinHandle<()>),
-    /// A task.
+    /// A tokio task.
     Task(tokio::task::JoinHandle<()>),
 }
 
-impl Started {
-    /// Returns when it has ended; false if it panicked.
+impl WorkerHandle {
+    /// Waits for the worker to end. Returns false if it panicked.
     pub async fn ended(self) -> bool {
         match self {
             Self::Thread(thread) => {
@@ -74,7 +74,7 @@ impl Started {
     }
 }
 
-/// Does pieces of work that wait for the disk, each to its end whatever becomes of who asked.
+/// An executor for disk operations. Each runs to completion even if its caller is cancelled.
 #[derive(Clone, Debug)]
 pub struct Blocking {
     threads: Threads,
@@ -82,17 +82,17 @@ pub struct Blocking {
 }
 
 impl Blocking {
-    /// The result of this work.
+    /// Runs `work` and returns its result.
     ///
     /// # Errors
-    /// It panicked, or the runtime is ending.
+    /// Fails if `work` panics or the runtime is shutting down.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, JoinError> {
         match self.threads {
-            Threads::Own => self.runtime.spawn_blocking(move || block_on(work)).await,
-            Threads::Callers => self.runtime.spawn(work).await,
+            Threads::Dedicated => self.runtime.spawn_blocking(move || block_on(work)).await,
+            Threads::CallerRuntime => self.runtime.spawn(work).await,
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Admission control for every TCP listener: a small pool for connections that have not authenticated, and quotas for those
-//! that have.
+//! Admission control for every TCP listener: a small pool for unauthenticated connections, and
+//! quotas for authenticated ones.
 //!
-//! A listener never stops accepting because of unauthenticated peers. When its [`Pool`] overflows, the address that holds
-//! the most connections loses the one that has stalled longest. Starts no loops.
+//! A listener never stops accepting because of unauthenticated peers. When its [`Pool`] overflows,
+//! it evicts the longest-stalled connection of the address with the most connections. Starts no
+//! loops.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,20 +23,24 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// Time allowed for a TLS handshake. A slow link needs three round trips.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Unauthenticated connections per listener.
+/// Maximum unauthenticated connections per listener.
 const POOL_MAX: usize = 256;
-/// Requests on one unauthenticated connection. Joining takes one, loading the dashboard fewer than ten.
+/// Maximum requests on one unauthenticated connection. Joining takes one, loading the dashboard
+/// fewer than ten.
 const REQUESTS_MAX: u32 = 32;
-/// A new connection is not evicted for this long. Clients speak first, so no round trip is needed.
+/// Time during which a new connection is not evicted. The client sends first, so this need not
+/// cover a round trip.
 const FIRST_MESSAGE_GRACE: Duration = Duration::from_millis(50);
-/// A connection that got a response is not evicted for this long. Longer: a full pool accepts fewer connections per second.
+/// Time during which a connection is not evicted after a response. A longer time would make a full
+/// pool accept fewer connections per second.
 const ROUND_TRIP_GRACE: Duration = Duration::from_millis(200);
-/// How often one connection gets that time. Without a bound, a stream of requests would keep it open.
+/// Maximum number of [`ROUND_TRIP_GRACE`] periods per connection. Without a bound, a stream of
+/// requests would keep a connection open.
 const ROUND_TRIPS_MAX: u32 = 2;
-/// Each authentication postpones evictions by this much, so that a crowd of real clients queues instead of evicting each
-/// other on a busy machine.
+/// Delay of all evictions per successful authentication, so that a burst of legitimate clients on a
+/// busy host queues instead of evicting each other.
 const PROGRESS_CREDIT: Duration = Duration::from_millis(20);
-/// Upper bound of that postponement.
+/// Upper bound of the accumulated [`PROGRESS_CREDIT`].
 const PROGRESS_CREDIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about evictions.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,14 +70,14 @@ struct State {
 #[derive(Debug)]
 struct Entry {
     source: IpAddr,
-    /// When it may be evicted; `None` while the server is working for it.
+    /// Earliest eviction time; `None` while the server is handling a request of the connection.
     evictable_at: Option<Instant>,
     round_trips: u32,
     requests: u32,
     evicted: CancellationToken,
 }
 
-/// What counts as one address: a host usually controls a whole IPv6 /64.
+/// Maps an address to its accounting key. IPv6 is grouped by /64, which one host usually controls.
 fn source_of(addr: IpAddr) -> IpAddr {
     match addr.to_canonical() {
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
@@ -81,7 +86,7 @@ fn source_of(addr: IpAddr) -> IpAddr {
 }
 
 impl State {
-    /// The next connection to evict, and the earliest time for it.
+    /// Returns the next connection to evict and its earliest eviction time.
     fn victim(&self) -> Option<(&Entry, Instant)> {
         let entries = self.entries.values();
         let candidates = entries.filter_map(|entry| Some((entry, entry.evictable_at?)));
@@ -92,7 +97,7 @@ impl State {
         Some((entry, at.max(self.no_eviction_before.unwrap_or(at))))
     }
 
-    /// Evicts the victim if its time has come; otherwise returns that time.
+    /// Evicts the next victim if its grace period is over; otherwise returns when that period ends.
     fn evict(&mut self, now: Instant) -> Option<Instant> {
         let (entry, at) = self.victim()?;
         if at > now {
@@ -130,7 +135,7 @@ impl Default for Pool {
 }
 
 impl Pool {
-    /// 256, or a sixteenth of the process's file descriptors if that is less.
+    /// Returns 256, or a sixteenth of the file descriptor limit if that is less.
     #[must_use]
     pub fn default_capacity() -> usize {
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
@@ -162,7 +167,8 @@ impl Pool {
         }
     }
 
-    /// Returns once the evicted connections are really closed, which bounds the file descriptors.
+    /// Evicts connections until the pool is within its capacity. Waits until they are closed, which
+    /// bounds the number of file descriptors.
     async fn make_room(&self) {
         loop {
             let retry_at = {
@@ -202,7 +208,8 @@ impl Pool {
     }
 }
 
-/// One connection's slot in a [`Pool`]. Its holder must close the connection and drop the ticket when it is evicted.
+/// One connection's slot in a [`Pool`]. Its holder must close the connection and drop the ticket
+/// when it is evicted.
 #[derive(Debug)]
 pub struct Ticket {
     pool: Arc<Shared>,
@@ -219,7 +226,8 @@ impl Ticket {
     /// Performs the server side of a TLS handshake. The connection stays in the pool.
     ///
     /// # Errors
-    /// The handshake failed or timed out, or the connection was evicted ([`io::ErrorKind::ConnectionAborted`]).
+    /// Fails if the handshake fails or times out, or with [`io::ErrorKind::ConnectionAborted`] if
+    /// the connection is evicted.
     pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -264,7 +272,8 @@ impl Ticket {
         });
     }
 
-    /// Runs `work` with the connection exempt from eviction. The peer must have no influence on how long it takes.
+    /// Runs `work` with the connection exempt from eviction. The peer must have no influence on how
+    /// long it takes.
     pub async fn protect<T>(&self, work: impl Future<Output = T>) -> T {
         struct Renew<'a>(&'a Ticket);
         impl Drop for Renew<'_> {
@@ -304,19 +313,19 @@ impl Drop for Ticket {
     }
 }
 
-/// The error of a connection that was evicted.
+/// Returns the I/O error of an evicted connection.
 pub(crate) fn eviction() -> io::Error {
     let text = "too many unauthenticated connections";
     io::Error::new(io::ErrorKind::ConnectionAborted, text)
 }
 
-/// Whether a handshake ended by eviction, which the pool has logged already.
+/// Returns whether a handshake ended by eviction, which the pool has already logged.
 #[must_use]
 pub fn is_eviction(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionAborted
 }
 
-/// Bounds how much of something (connections, watches) each principal holds, and all of them together.
+/// A per-principal and a total limit on a resource, such as connections or watches.
 #[derive(Clone, Debug)]
 pub struct Quota {
     each: usize,
@@ -330,19 +339,19 @@ struct Held {
     total: usize,
 }
 
-/// Which bound of a [`Quota`] is reached.
+/// The limit of a [`Quota`] that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuotaExceeded {
-    /// The principal's own.
+    /// The limit per principal.
     #[error("the limit of {0} per client is reached")]
     Each(usize),
-    /// That of all principals together.
+    /// The limit for all principals together.
     #[error("the limit of {0} for all clients together is reached")]
     Total(usize),
 }
 
 impl Quota {
-    /// Allows `each` per principal and `total` in all.
+    /// Creates a quota of `each` units per principal and `total` units overall.
     #[must_use]
     pub fn new(each: usize, total: usize) -> Self {
         Self {
@@ -355,7 +364,7 @@ impl Quota {
     /// Takes one unit for `principal`, until the permit is dropped.
     ///
     /// # Errors
-    /// A bound is reached.
+    /// Fails if either limit is reached.
     pub fn acquire(&self, principal: &str) -> Result<QuotaPermit, QuotaExceeded> {
         let mut held = self.held.lock();
         if held.by_principal.get(principal).copied().unwrap_or(0) >= self.each {
@@ -398,7 +407,7 @@ mod tests {
         addrs.map(|addr| pool.enter(addr.parse().unwrap()))
     }
 
-    /// Which of the tickets are evicted after the pool has tried to make room for `wait`.
+    /// Runs eviction for `wait`, then returns the indexes of the evicted tickets.
     async fn evicted_after(pool: &Pool, wait: Duration, tickets: &[Ticket]) -> Vec<usize> {
         let _ = tokio::time::timeout(wait, pool.make_room()).await;
         let evicted = (0..tickets.len()).filter(|at| tickets[*at].evicted.is_cancelled());
@@ -419,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_connection_goes_before_one_that_is_being_served() {
+    async fn an_idle_connection_is_evicted_before_an_active_one() {
         let pool = Pool::new(2);
         let tickets = enter(&pool, ["192.0.2.1"; 3]);
         tickets[1].renew();

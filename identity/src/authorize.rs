@@ -1,6 +1,7 @@
-//! Who may call what: one table, and the layer that enforces it before any service sees a request.
+//! Authorization of gRPC methods: the access table, and the tower layer that enforces it before a
+//! request reaches any service.
 //!
-//! A method that is not in the table is refused.
+//! Methods that are not in the table are denied.
 
 use std::fmt;
 use std::future::Future;
@@ -14,31 +15,32 @@ use tonic::metadata::MetadataValue;
 use tower::{Layer, Service};
 
 use crate::caller::{Caller, ConnectionInfo, PeerIdentity};
-use crate::person::Need::{self, Admin, Deploy, Read, ReadAll};
+use crate::principal::Permission::{self, Admin, Deploy, Read, ReadAll};
 
-/// Who may call a method.
+/// The callers that may use a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowed {
-    /// Whoever reaches the port, also without a certificate.
+    /// Any client, even without a certificate.
     Anyone,
     /// Any node.
     Node,
-    /// Any node by its certificate, removed ones too. The method says to those no more than they may know.
+    /// Any node certificate, including those of removed nodes. The method must limit what it
+    /// reveals to removed nodes.
     Certified,
     /// Managers.
     Manager,
-    /// Managers by their certificate, former ones too: they ask whether they still are, and
-    /// the method itself answers by the newest state.
+    /// Any manager certificate, including those of former managers. They call the method to check
+    /// their membership, and the method decides from the latest state.
     Former,
-    /// Managers, and people who have this.
-    ManagerOrLocal(Need),
-    /// Any node, and all people.
+    /// Managers, and users with the given permission.
+    ManagerOrLocal(Permission),
+    /// Any node and any user.
     NodeOrLocal,
-    /// People who have this.
-    Local(Need),
+    /// Users with the given permission.
+    Local(Permission),
 }
 
-/// Every method that is served, with who may call it.
+/// Every served method, with the callers that may use it.
 pub const TABLE: &[(&str, Allowed)] = &[
     ("/swarm.v1.Ca/GetRootCa", Allowed::Anyone),
     ("/swarm.v1.Ca/IssueCertificate", Allowed::Anyone),
@@ -282,39 +284,39 @@ pub const TABLE: &[(&str, Allowed)] = &[
     ),
 ];
 
-/// Each call of a method for admins has a line in the node's log, but for these: programs ask them again and again.
+/// Admin methods that clients poll. Unlike other admin methods, they are not audit-logged.
 const POLLED: [&str; 2] = ["/swarm.v1.NodeLocal/CheckNode", "/swarm.v1.Upgrade/Probe"];
 
-/// Why a request is refused.
+/// The reason why a request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
-    /// A certificate is needed.
+pub enum AuthError {
+    /// The method requires a client certificate.
     Unauthenticated(String),
-    /// The caller is known, and may not.
+    /// The caller is authenticated but not authorized.
     Denied(String),
-    /// The caller's node was removed from the cluster, for good.
+    /// The caller's node was permanently removed from the cluster.
     Removed(String),
 }
 
-/// Metadata of a refusal that holds for good, since the node was removed from the cluster.
+/// gRPC metadata key that marks an error as permanent: the node was removed from the cluster.
 const REMOVED: &str = "swarm-node-removed";
 
-/// Tells a node that it was removed from the cluster, which is nothing to try again about.
+/// Builds the non-retryable error for a node that was removed from the cluster.
 #[must_use]
 pub fn removed(text: impl Into<String>) -> Status {
     let mut status = Status::permission_denied(text);
-    let said = MetadataValue::from_static("true");
-    status.metadata_mut().insert(REMOVED, said);
+    let marker = MetadataValue::from_static("true");
+    status.metadata_mut().insert(REMOVED, marker);
     status
 }
 
-/// Whether a manager has said [`removed`].
+/// Returns whether `status` was built by [`removed`].
 #[must_use]
 pub fn is_removed(status: &Status) -> bool {
     status.metadata().contains_key(REMOVED)
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for AuthError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unauthenticated(text) | Self::Denied(text) | Self::Removed(text) => {
@@ -324,12 +326,12 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Unauthenticated(text) => Self::unauthenticated(text),
-            Refusal::Denied(text) => Self::permission_denied(text),
-            Refusal::Removed(text) => removed(text),
+impl From<AuthError> for Status {
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::Unauthenticated(text) => Self::unauthenticated(text),
+            AuthError::Denied(text) => Self::permission_denied(text),
+            AuthError::Removed(text) => removed(text),
         }
     }
 }
@@ -339,23 +341,23 @@ fn allowed(path: &str) -> Option<Allowed> {
     Some(*allowed)
 }
 
-/// Whether `caller` may call the method at `path` ("/swarm.v1.Control/ListNodes").
+/// Checks that `caller` may call the method at `path`, such as "/swarm.v1.Control/ListNodes".
 ///
 /// # Errors
-/// It may not; the sentence names the method and the role.
-pub fn authorize(path: &str, caller: &Caller) -> Result<(), Refusal> {
+/// Fails if the call is not allowed. The message names the method and the required role.
+pub fn authorize(path: &str, caller: &Caller) -> Result<(), AuthError> {
     let Some(allowed) = allowed(path) else {
         let text = format!("{path} is not a method that {caller} may call");
         return Err(match caller {
-            Caller::Anonymous => Refusal::Unauthenticated(text),
-            Caller::Peer(_) | Caller::Local => Refusal::Denied(text),
+            Caller::Anonymous => AuthError::Unauthenticated(text),
+            Caller::Peer(_) | Caller::Local => AuthError::Denied(text),
         });
     };
     let manager = |peer: &PeerIdentity| peer.role == NodeRole::Manager;
     let ok = match (allowed, caller) {
         (Allowed::Anyone, _) => true,
         (_, Caller::Anonymous) => {
-            return Err(Refusal::Unauthenticated(format!(
+            return Err(AuthError::Unauthenticated(format!(
                 "{path} needs a client certificate of this cluster"
             )));
         }
@@ -383,29 +385,29 @@ pub fn authorize(path: &str, caller: &Caller) -> Result<(), Refusal> {
         Allowed::NodeOrLocal => "nodes and the local socket",
         Allowed::Local(_) => "the local socket",
     };
-    Err(Refusal::Denied(format!(
+    Err(AuthError::Denied(format!(
         "{path} is only for {who}, not for {caller}"
     )))
 }
 
-/// Looks at a peer at each of its requests: which role the cluster grants it
-/// now (never more than its certificate's), or the sentence that it was removed from the cluster.
+/// A callback that runs on each request of a peer. It returns the peer's current role (never higher
+/// than its certificate's), or an error message if the node was removed from the cluster.
 pub type Check = Arc<dyn Fn(&PeerIdentity) -> Result<NodeRole, String> + Send + Sync>;
 
-/// A tower layer for tonic's server: refuses what the table or the check does not allow.
+/// A tower layer for tonic's server that rejects requests not allowed by [`TABLE`] or a [`Check`].
 #[derive(Clone)]
 pub struct AuthorizeLayer {
     check: Option<Check>,
 }
 
 impl AuthorizeLayer {
-    /// With the table alone.
+    /// Creates a layer that enforces only [`TABLE`].
     #[must_use]
     pub fn new() -> Self {
         Self { check: None }
     }
 
-    /// With the table and a look at every peer.
+    /// Creates a layer that enforces [`TABLE`] and runs `check` on every peer request.
     #[must_use]
     pub fn with_check(check: Check) -> Self {
         Self { check: Some(check) }
@@ -449,25 +451,25 @@ impl<S> fmt::Debug for Authorize<S> {
 }
 
 impl<S> Authorize<S> {
-    /// The caller with the role it has now, if it may call `path`.
-    fn admit(&self, path: &str, info: Option<&ConnectionInfo>) -> Result<Caller, Refusal> {
+    /// Authorizes a call of `path`, and returns the caller with its current role.
+    fn admit(&self, path: &str, info: Option<&ConnectionInfo>) -> Result<Caller, AuthError> {
         let mut caller = info.map_or(Caller::Anonymous, |info| info.caller.clone());
         if let (Caller::Peer(peer), Some(check)) = (&mut caller, &self.check)
             && allowed(path) != Some(Allowed::Certified)
         {
             let granted = check(peer)
-                .map_err(|reason| Refusal::Removed(format!("{path} is refused: {reason}")))?;
+                .map_err(|reason| AuthError::Removed(format!("{path} is refused: {reason}")))?;
             if granted == NodeRole::Worker && allowed(path) != Some(Allowed::Former) {
                 peer.role = NodeRole::Worker;
             }
         }
-        if let Some(person) = info.and_then(|info| info.person.as_ref())
-            && let Some(Allowed::ManagerOrLocal(need) | Allowed::Local(need)) = allowed(path)
+        if let Some(principal) = info.and_then(|info| info.principal.as_ref())
+            && let Some(Allowed::ManagerOrLocal(permission) | Allowed::Local(permission)) = allowed(path)
         {
             let method = path.rsplit('/').next().unwrap_or(path);
-            person.check(need, method).map_err(Refusal::Denied)?;
-            if need == Admin && !POLLED.contains(&path) {
-                person.log(path);
+            principal.check(permission, method).map_err(AuthError::Denied)?;
+            if permission == Admin && !POLLED.contains(&path) {
+                principal.log(path);
             }
         }
         authorize(path, &caller).map(|()| caller)
@@ -496,15 +498,15 @@ where
                 request.extensions_mut().insert(caller);
                 Box::pin(self.inner.call(request))
             }
-            Err(refusal) => {
+            Err(error) => {
                 let from = info.and_then(|info| info.remote_addr);
-                let person = info.and_then(|info| Some(info.person.as_ref()?.author.from.clone()));
+                let principal = info.and_then(|info| Some(info.principal.as_ref()?.author.from.clone()));
                 let from = from
                     .map(|addr| addr.to_string())
-                    .or(person)
+                    .or(principal)
                     .unwrap_or_default();
-                tracing::warn!(from, reason = %refusal, "request refused");
-                let response = Status::from(refusal).into_http();
+                tracing::warn!(from, reason = %error, "request refused");
+                let response = Status::from(error).into_http();
                 Box::pin(std::future::ready(Ok(response)))
             }
         }

@@ -1,4 +1,5 @@
-//! The form of a backup: a first line, a salt, and the state, sealed with a key that a passphrase gives.
+//! The backup file format: a magic line, a salt, and the state, encrypted with a key derived from a
+//! passphrase.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use swarm_proto::defaults::BACKUP_MAGIC;
@@ -6,29 +7,29 @@ use swarm_proto::defaults::BACKUP_MAGIC;
 use crate::seal::{DataKey, Sealer};
 
 const SALT: usize = 16;
-/// Argon2id as RFC 9106 recommends it where memory is short: 64 MiB, three passes, four lanes.
+/// Argon2id parameters recommended by RFC 9106 for constrained memory: 64 MiB, 3 passes, 4 lanes.
 const COSTS: Params = match Params::new(64 << 10, 3, 4, None) {
     Ok(params) => params,
-    Err(_) => panic!("these are valid"),
+    Err(_) => panic!("the Argon2 parameters are valid"),
 };
-/// In bytes.
+/// Allowed passphrase length in bytes.
 const PASSPHRASE: std::ops::RangeInclusive<usize> = 1..=1024;
 
-/// Why a backup is not made, or not opened.
+/// An error in creating or opening a backup.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// It is empty, or far too long.
-    #[error("the passphrase must have 1 to 1024 bytes")]
+    /// The passphrase is empty or too long.
+    #[error("the passphrase must be 1 to 1024 bytes long")]
     Passphrase,
-    /// Some other file.
-    #[error("this is not a backup of a swarm, or one of a newer version")]
+    /// The file does not start with the backup magic.
+    #[error("this is not a backup of a swarm, or it was written by a newer version")]
     Foreign,
-    /// Nobody can tell these apart.
-    #[error("the backup does not open: the passphrase is wrong, or the file is damaged or cut off")]
+    /// Decryption failed. A wrong passphrase cannot be distinguished from a damaged file.
+    #[error("cannot decrypt the backup: the passphrase is wrong, or the file is damaged or truncated")]
     Sealed,
 }
 
-/// What backups are sealed with.
+/// The key that encrypts backups, with the salt it was derived from.
 #[derive(Clone, Debug)]
 pub struct BackupKey {
     salt: [u8; SALT],
@@ -36,10 +37,10 @@ pub struct BackupKey {
 }
 
 impl BackupKey {
-    /// With a new salt. Takes some tenths of a second.
+    /// Derives a key with a random salt. Takes a few tenths of a second.
     ///
     /// # Errors
-    /// [`BackupError::Passphrase`]
+    /// Fails with [`BackupError::Passphrase`] if the passphrase is empty or too long.
     pub fn new(passphrase: &str) -> Result<Self, BackupError> {
         Self::derive(passphrase, rand::random())
     }
@@ -58,13 +59,13 @@ impl BackupKey {
         })
     }
 
-    /// As a schedule keeps it: a secret.
+    /// Encodes the salt and key for storage in a backup schedule. The result is secret.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         [&self.salt[..], self.key.as_bytes()].concat()
     }
 
-    /// Reads what [`BackupKey::to_bytes`] gives.
+    /// Decodes the output of [`BackupKey::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (salt, key) = bytes.split_first_chunk()?;
@@ -74,7 +75,7 @@ impl BackupKey {
         })
     }
 
-    /// The whole file.
+    /// Encrypts `state` and returns the complete backup file.
     #[must_use]
     pub fn seal(&self, state: &[u8]) -> Vec<u8> {
         let mut file = [BACKUP_MAGIC, &self.salt].concat();
@@ -83,10 +84,10 @@ impl BackupKey {
     }
 }
 
-/// What is in a backup. Takes some tenths of a second.
+/// Decrypts a backup file and returns the encoded state. Takes a few tenths of a second.
 ///
 /// # Errors
-/// See [`BackupError`].
+/// Fails if the file is not a backup or is damaged, or if the passphrase is wrong.
 pub fn open(file: &[u8], passphrase: &str) -> Result<Vec<u8>, BackupError> {
     let rest = file
         .strip_prefix(BACKUP_MAGIC)

@@ -1,6 +1,7 @@
-//! The root: makes certificates whose every field but the public key is the cluster's choice.
+//! The root CA, which issues certificates. Only the public key is taken from a request; the cluster
+//! sets every other field.
 //!
-//! Touches neither disk nor network; the clock is the caller's.
+//! Touches neither disk nor network; the caller supplies the time.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -19,26 +20,26 @@ use x509_parser::prelude::{AttributeTypeAndValue, ParsedExtension};
 use crate::PeerIdentity;
 use crate::cert::{self, CertError};
 
-/// Life of a root.
+/// Validity period of a generated root certificate.
 const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// Of one that somebody brings, as Docker has it.
+/// Minimum remaining validity of a user-supplied root certificate, as in Docker.
 const ROOT_LIFE_MIN: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Certificates begin this long before they are made, for clocks that run behind.
+/// Amount by which a certificate's notBefore is backdated, to tolerate slow clocks.
 pub const BACKDATE: Duration = Duration::from_secs(3600);
-/// A request for a P-256 certificate has some 400 bytes.
+/// Maximum size of a certificate signing request (CSR) in bytes. A P-256 CSR has about 400.
 const CSR_MAX: usize = 16 << 10;
 
-/// Something the root could not do.
+/// An error of the root CA.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// The request is not acceptable.
+    /// The certificate signing request is invalid.
     #[error("invalid certificate request: {0}")]
     Request(String),
-    /// The root itself is not usable.
+    /// The root certificate or its key is unusable.
     #[error("unusable root: {0}")]
     Root(String),
-    /// The certificate could not be made.
-    #[error("cannot make the certificate: {0}")]
+    /// Key generation or signing failed.
+    #[error("cannot create the certificate: {0}")]
     Sign(#[source] rcgen::Error),
 }
 
@@ -48,40 +49,40 @@ impl From<CertError> for CaError {
     }
 }
 
-/// SHA-256 of the DER of a root's certificate.
+/// The SHA-256 digest of a root certificate's DER encoding.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct RootDigest([u8; 32]);
 
 impl RootDigest {
-    /// The digest of a certificate's DER.
+    /// Computes the digest of a DER-encoded certificate.
     #[must_use]
     pub fn of_der(der: &[u8]) -> Self {
         Self(Sha256::digest(der).into())
     }
 
-    /// The digest of the first certificate in `pem`.
+    /// Computes the digest of the first certificate in `pem`.
     ///
     /// # Errors
-    /// There is no certificate in it.
+    /// Fails if `pem` contains no valid certificate.
     pub fn of_pem(pem: &[u8]) -> Result<Self, CertError> {
         let chain = cert::chain_from_pem(pem)?;
         Ok(Self::of_der(&chain[0]))
     }
 
-    /// 50 base-36 characters, as in join tokens.
+    /// Formats the digest as 50 base-36 characters, as in join tokens.
     #[must_use]
     pub fn base36(&self) -> String {
         const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
         let mut number = self.0;
         let mut text = [b'0'; 50];
-        for place in text.iter_mut().rev() {
+        for digit in text.iter_mut().rev() {
             let mut rest = 0u32;
             for byte in &mut number {
                 let value = (rest << 8) | u32::from(*byte);
                 *byte = (value / 36) as u8;
                 rest = value % 36;
             }
-            *place = DIGITS[rest as usize];
+            *digit = DIGITS[rest as usize];
         }
         text.iter().map(|&byte| byte as char).collect()
     }
@@ -100,29 +101,30 @@ impl fmt::Debug for RootDigest {
     }
 }
 
-/// The cluster's root with its key.
+/// The cluster's root certificate and private key.
 pub struct RootCa {
     cert_pem: String,
     key_pem: String,
     digest: RootDigest,
     issuer: Issuer<'static, KeyPair>,
-    /// What leads from earlier roots to this one; the end of every chain that it issues.
+    /// Cross-signed certificates that link earlier roots to this root. Appended to issued chains.
     cross_pem: String,
 }
 
 impl RootCa {
-    /// A new self-signed root: ECDSA P-256, CN `swarm-ca`, 20 years.
+    /// Creates a self-signed root: ECDSA P-256, CN `swarm-ca`, valid for 20 years.
     ///
     /// # Errors
-    /// The random number generator fails.
+    /// Fails if the random number generator fails.
     pub fn create(now: SystemTime) -> Result<Self, CaError> {
         Self::named("swarm-ca", now)
     }
 
-    /// The same, to take the place of another. It has a name of its own, by which verifiers tell them apart.
+    /// Creates a root for a CA rotation. Its CN has a random suffix, so that verifiers can
+    /// distinguish it from the root that it replaces.
     ///
     /// # Errors
-    /// The random number generator fails.
+    /// Fails if the random number generator fails.
     pub fn successor(now: SystemTime) -> Result<Self, CaError> {
         Self::named(&format!("swarm-ca-{:08x}", rand::random::<u32>()), now)
     }
@@ -135,16 +137,17 @@ impl RootCa {
         Self::from_pem(&root.pem(), &key.serialize_pem())
     }
 
-    /// Signs name and key of `next`, so that whoever trusts this root takes what that one issues. Returns PEM.
+    /// Cross-signs `next`, so that peers that trust this root accept certificates issued by `next`.
+    /// Returns the cross-signed certificate as PEM.
     ///
     /// # Errors
-    /// `next` is no root, ends within a year, or has another key than its certificate says.
+    /// Fails if `next` is not a CA certificate, expires within a year, or does not match its key.
     pub fn cross_sign(&self, next: &Self, now: SystemTime) -> Result<String, CaError> {
         let unusable = |why: &str| CaError::Root(why.to_owned());
         let chain = cert::chain_from_pem(next.cert_pem.as_bytes())?;
         let parsed = cert::parse(&chain[0])?;
         if chain.len() > 1 || !parsed.is_ca() {
-            return Err(unusable("it must be one certificate, of a CA"));
+            return Err(unusable("it must be a single CA certificate"));
         }
         if cert::validity(&chain[0])?.expired(now + ROOT_LIFE_MIN) {
             return Err(unusable("it expires within a year"));
@@ -153,7 +156,7 @@ impl RootCa {
         params.use_authority_key_identifier_extension = true;
         for attribute in parsed.subject().iter_attributes() {
             let (kind, value) = name_part(attribute)
-                .ok_or_else(|| unusable("its subject has a part that is no text"))?;
+                .ok_or_else(|| unusable("its subject has an attribute that is not a string"))?;
             params.distinguished_name.push(kind, value);
         }
         for extension in parsed.extensions() {
@@ -165,7 +168,7 @@ impl RootCa {
             .signed_by(next.issuer.key(), &self.issuer)
             .map_err(CaError::Sign)?
             .pem();
-        // Tried once, before any node depends on it.
+        // Issue and verify a test certificate before any node depends on the new root.
         let trial = next.certify(
             NewKey::generate()?.csr_pem.as_bytes(),
             named_params(["trial"; 3], Vec::new(), BACKDATE, now)?,
@@ -173,23 +176,23 @@ impl RootCa {
         for root in [self, next] {
             cert::verify(trial.as_bytes(), &root.cert_pem).map_err(|error| {
                 unusable(&format!(
-                    "what it signs does not verify: is the key that of the certificate? ({error})"
+                    "certificates signed with it fail verification; check that the key matches the certificate ({error})"
                 ))
             })?;
         }
         Ok(cross)
     }
 
-    /// The same root, which adds these certificates of [`RootCa::cross_sign`] to its chains.
+    /// Sets the certificates from [`RootCa::cross_sign`] that are appended to issued chains.
     #[must_use]
     pub fn with_cross(self, cross_pem: String) -> Self {
         Self { cross_pem, ..self }
     }
 
-    /// A root as it is kept in the cluster object.
+    /// Loads a root from the PEM stored in the cluster object.
     ///
     /// # Errors
-    /// Either part is not usable PEM.
+    /// Fails if the certificate or the key is not valid PEM.
     pub fn from_pem(cert_pem: &str, key_pem: &str) -> Result<Self, CaError> {
         let root = |error: rcgen::Error| CaError::Root(error.to_string());
         let digest = RootDigest::of_pem(cert_pem.as_bytes())?;
@@ -204,32 +207,32 @@ impl RootCa {
         })
     }
 
-    /// The root's certificate, PEM.
+    /// Returns the root certificate as PEM.
     #[must_use]
     pub fn cert_pem(&self) -> &str {
         &self.cert_pem
     }
 
-    /// The root's key, PEM: a secret.
+    /// Returns the root's private key as PEM. The result is secret.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
 
-    /// Digest of the root's certificate.
+    /// Returns the digest of the root certificate.
     #[must_use]
     pub fn digest(&self) -> RootDigest {
         self.digest
     }
 
-    /// A certificate for `subject`, valid from an hour before `now` until
-    /// `life` (at least an hour) after it. Of the request only the public key
-    /// counts: whatever subject, names or rights it asks for, it gets none of them.
-    /// Returns the chain as PEM: the leaf, the root, then its cross-signed certificates.
+    /// Issues a certificate for `subject`, valid from an hour before `now` until `life` (at least
+    /// an hour) after `now`. Only the public key of the CSR is used; its subject, names and key
+    /// usages are ignored. Returns the chain as PEM: the leaf, the root, then the root's
+    /// cross-signed certificates.
     ///
     /// # Errors
-    /// The request is no PKCS#10, is too large, is not signed with its own key, or
-    /// asks for an extension that is not known.
+    /// Fails if the CSR is not PKCS#10, is too large, is not signed with its own key, or requests
+    /// an unknown extension.
     pub fn sign(
         &self,
         csr_pem: &[u8],
@@ -243,7 +246,7 @@ impl RootCa {
         )
     }
 
-    /// A certificate as `params` say, for the key of a request.
+    /// Issues a certificate with `params` for the public key of a CSR.
     pub(crate) fn certify(
         &self,
         csr_pem: &[u8],
@@ -271,7 +274,8 @@ impl fmt::Debug for RootCa {
     }
 }
 
-/// Of a root, without its name. Paths may have any length: later roots are signed by it.
+/// Returns the parameters of a root certificate, without a subject. The path length is unlimited
+/// because a root cross-signs its successors.
 fn root_params(now: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -283,7 +287,7 @@ fn root_params(now: SystemTime) -> CertificateParams {
     params
 }
 
-/// A part of a subject, to be written with the same bytes.
+/// Converts a subject attribute for rcgen, preserving its string type and thus its encoding.
 fn name_part(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)> {
     let oid: Vec<u64> = attribute.attr_type().iter()?.collect();
     let text = attribute.as_str().ok()?;
@@ -295,7 +299,7 @@ fn name_part(attribute: &AttributeTypeAndValue<'_>) -> Option<(DnType, DnValue)>
     Some((DnType::from_oid(&oid), value))
 }
 
-/// The name that certificates of a role carry: subject's OU, and the DNS name that clients verify.
+/// Returns the name of a role in certificates: the subject's OU and the DNS name clients verify.
 #[must_use]
 pub fn role_name(role: NodeRole) -> &'static str {
     match role {
@@ -304,7 +308,7 @@ pub fn role_name(role: NodeRole) -> &'static str {
     }
 }
 
-/// The attribute `serialNumber` of a subject (X.520), which tells apart those of one name.
+/// OID of the X.520 subject attribute `serialNumber`, which holds [`PeerIdentity::as_of`].
 const SERIAL_NUMBER: &[u64] = &[2, 5, 4, 5];
 
 fn leaf_params(
@@ -332,8 +336,9 @@ fn leaf_params(
     Ok(params)
 }
 
-/// What all certificates but the root have. `subject`: the cluster, what its holder is, and who. It is valid from an
-/// hour before `now` until `life` after it; what it may be used for is still to be said.
+/// Returns the parameters common to all leaf certificates. `subject` is the cluster ID (O), the
+/// role (OU) and the holder's name (CN). The certificate is valid from an hour before `now` until
+/// `life` after `now`. The caller sets the extended key usages.
 pub(crate) fn named_params(
     subject: [&str; 3],
     names: Vec<String>,
@@ -366,19 +371,19 @@ fn random_serial() -> SerialNumber {
     SerialNumber::from_slice(&bytes)
 }
 
-/// A new key and a request to certify it. The request names nothing: the CA chooses.
+/// A new private key and its CSR. The CSR has an empty subject because the CA sets the subject.
 pub struct NewKey {
-    /// PKCS#8, PEM: a secret.
+    /// The secret private key, PKCS#8 in PEM.
     pub key_pem: String,
-    /// PKCS#10, PEM.
+    /// The certificate signing request, PKCS#10 in PEM.
     pub csr_pem: String,
 }
 
 impl NewKey {
-    /// Makes an ECDSA P-256 key and its request.
+    /// Generates an ECDSA P-256 key and its CSR.
     ///
     /// # Errors
-    /// The random number generator fails.
+    /// Fails if the random number generator fails.
     pub fn generate() -> Result<Self, CaError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(CaError::Sign)?;
         let mut params = CertificateParams::default();
@@ -437,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_what_the_ca_decided() {
+    fn a_certificate_has_the_subject_and_validity_set_by_the_ca() {
         let now = SystemTime::now();
         let root = RootCa::create(now).unwrap();
         let key = NewKey::generate().unwrap();

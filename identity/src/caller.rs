@@ -1,4 +1,4 @@
-//! Who sent a request: read from the connection, never from the request.
+//! The identity of a request's sender, taken from the connection and never from the request.
 //!
 //! Every connection that [`crate::Listener`] or [`crate::LocalListener`] yields carries a
 //! [`ConnectionInfo`], which tonic puts into the extensions of each of its requests.
@@ -11,9 +11,9 @@ use swarm_proto::v1::NodeRole;
 use swarm_proto::{ClusterId, NodeId};
 
 use crate::admission::{QuotaPermit, Ticket};
-use crate::person::Person;
+use crate::principal::Principal;
 
-/// What a verified certificate says of its holder.
+/// The identity of a node, from its verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerIdentity {
     /// The subject's common name.
@@ -22,8 +22,8 @@ pub struct PeerIdentity {
     pub role: NodeRole,
     /// The subject's organisation.
     pub cluster_id: ClusterId,
-    /// The subject's serial number: the log index of the state from which the CA issued the certificate. 0 if it
-    /// has none, as that of the first manager.
+    /// The subject's serial number: the log index of the state from which the CA issued the
+    /// certificate. 0 if absent, as in the certificate of the first manager.
     pub as_of: u64,
 }
 
@@ -37,19 +37,19 @@ impl fmt::Display for PeerIdentity {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The client of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A node with a certificate of the cluster's root.
+    /// A node with a certificate issued by the cluster's root CA.
     Peer(PeerIdentity),
-    /// A person whom this node has let in: see [`ConnectionInfo::person`].
+    /// A user authenticated by this node: see [`ConnectionInfo::principal`].
     Local,
     /// A TLS connection without a client certificate.
     Anonymous,
 }
 
 impl Caller {
-    /// Who sent this request; [`Caller::Anonymous`] when nothing is known.
+    /// Returns the sender of a request, or [`Caller::Anonymous`] if it is unknown.
     #[must_use]
     pub fn of<T>(request: &tonic::Request<T>) -> Self {
         let extensions = request.extensions();
@@ -61,7 +61,7 @@ impl Caller {
             .map_or(Self::Anonymous, |info| info.caller.clone())
     }
 
-    /// The peer behind the certificate, if there is one.
+    /// Returns the node's identity if the caller is a node.
     #[must_use]
     pub fn peer(&self) -> Option<&PeerIdentity> {
         match self {
@@ -81,68 +81,68 @@ impl fmt::Display for Caller {
     }
 }
 
-/// What a connection brings to each of its requests.
+/// Properties of a connection, attached to each of its requests.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    /// Who is at the other end.
+    /// The client.
     pub caller: Caller,
-    /// Where the connection comes from; `None` on the local socket.
+    /// The client's address; `None` on the local socket.
     pub remote_addr: Option<SocketAddr>,
-    /// Who is behind [`Caller::Local`].
-    pub person: Option<Arc<Person>>,
-    // What the connection is counted against, until its last request is gone.
-    pub(crate) _place: Option<Slot>,
+    /// The user, if the caller is [`Caller::Local`].
+    pub principal: Option<Arc<Principal>>,
+    // Holds the connection's admission slot until its last request is dropped.
+    pub(crate) _slot: Option<Slot>,
 }
 
-/// A TLS connection's share of its listener.
+/// The admission slot that a TLS connection holds in its listener.
 #[derive(Clone, Debug)]
 pub(crate) enum Slot {
-    /// One of its node's connections.
+    /// A unit of the node's connection quota.
     Node { _permit: Arc<QuotaPermit> },
-    /// It has no certificate, and stays in the listener's pool.
+    /// A slot in the listener's pool, for a connection without a client certificate.
     Anonymous(Weak<Ticket>, Arc<crate::read_budget::OpenBodies>),
 }
 
 impl ConnectionInfo {
-    /// Of a person whom this node has let in: at a socket, or by a certificate.
+    /// Creates the info for a user who authenticated on a unix socket or with a client certificate.
     #[must_use]
-    pub fn local(person: Arc<Person>) -> Self {
+    pub fn local(principal: Arc<Principal>) -> Self {
         Self {
-            person: Some(person),
+            principal: Some(principal),
             caller: Caller::Local,
             remote_addr: None,
-            _place: None,
+            _slot: None,
         }
     }
 }
 
-/// The address a request came from; `None` on the local socket.
+/// Returns the source address of a request; `None` on the local socket.
 #[must_use]
 pub fn remote_addr<T>(request: &tonic::Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<ConnectionInfo>()?.remote_addr
 }
 
-/// The pool slot of the connection that a request came on, if it has no client certificate.
+/// Returns the pool ticket of the request's connection, if that has no client certificate.
 #[must_use]
 pub fn ticket_of<T>(request: &tonic::Request<T>) -> Weak<Ticket> {
     let info = request.extensions().get::<ConnectionInfo>();
-    match info.and_then(|info| info._place.as_ref()) {
+    match info.and_then(|info| info._slot.as_ref()) {
         Some(Slot::Anonymous(ticket, _)) => Weak::clone(ticket),
         _ => Weak::new(),
     }
 }
 
-/// On whose behalf a request is made. A manager's certificate may do everything.
+/// Returns the principal of a request. A manager's certificate has admin rights.
 #[must_use]
-pub fn person_of<T>(request: &tonic::Request<T>) -> Arc<Person> {
+pub fn principal_of<T>(request: &tonic::Request<T>) -> Arc<Principal> {
     let info = request.extensions().get::<ConnectionInfo>();
-    info.and_then(|info| info.person.clone())
+    info.and_then(|info| info.principal.clone())
         .unwrap_or_else(|| {
-            let mut person = Person::admin(Caller::of(request).to_string());
-            person.author.from = remote_addr(request)
+            let mut principal = Principal::admin(Caller::of(request).to_string());
+            principal.author.from = remote_addr(request)
                 .map(|addr| addr.ip().to_string())
                 .unwrap_or_default();
-            Arc::new(person)
+            Arc::new(principal)
         })
 }
 
@@ -159,10 +159,10 @@ mod tests {
     fn a_request_has_the_caller_of_its_connection() {
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(ConnectionInfo {
-            person: None,
+            principal: None,
             caller: Caller::Local,
             remote_addr: None,
-            _place: None,
+            _slot: None,
         });
         assert_eq!(Caller::of(&request), Caller::Local);
     }

@@ -1,6 +1,6 @@
-//! Reading certificates: whose, until when, and when to ask for the next.
+//! Parses certificates: their subject, validity period and renewal time.
 //!
-//! Pure: the clock and the random number are the caller's.
+//! Pure: the caller supplies the time and the random renewal point.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,19 +20,19 @@ use crate::verify::provider;
 /// A certificate or key that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertError {
-    /// Not PEM, or not what it should be.
+    /// The input cannot be parsed.
     #[error("cannot read the {what}: {reason}")]
     Malformed {
-        /// "certificate", "key".
+        /// The kind of input, such as "certificate" or "key".
         what: &'static str,
-        /// The parser's words.
+        /// The parser's error message.
         reason: String,
     },
-    /// A certificate of some other system.
-    #[error("the certificate is not one of a swarm node: {0}")]
+    /// The certificate's subject is not of the expected kind.
+    #[error("unacceptable certificate: {0}")]
     NotOurs(String),
-    /// It does not lead to the root.
-    #[error("the certificate is not of this root: {0}")]
+    /// The certificate does not chain to the root.
+    #[error("the certificate was not issued by this root CA: {0}")]
     Untrusted(String),
 }
 
@@ -45,39 +45,39 @@ impl CertError {
     }
 }
 
-/// From when until when a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// Its notBefore.
+    /// The notBefore field.
     pub not_before: SystemTime,
-    /// Its notAfter.
+    /// The notAfter field.
     pub not_after: SystemTime,
 }
 
-/// How long to sleep at most before the clock is looked at again: the wall
-/// clock may jump, which the timers' clock does not show.
+/// Maximum sleep before the wall clock is read again. Timers use the monotonic clock and do not
+/// notice wall-clock jumps.
 const CLOCK_CHECK: Duration = Duration::from_secs(60);
 
 /// Whether to renew a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Now.
+    /// Renew now.
     Due,
-    /// Look again after this long.
+    /// Check again after this delay.
     In(Duration),
 }
 
 impl Validity {
-    /// That of the first certificate of a PEM text.
+    /// Returns the validity period of the first certificate in `pem`.
     ///
     /// # Errors
-    /// It is unreadable.
+    /// Fails if the certificate cannot be parsed.
     pub fn of_pem(pem: &[u8]) -> Result<Self, CertError> {
         Ok(validity_of(&parse(&chain_from_pem(pem)?[0])?))
     }
 
-    /// Whether a certificate is to be renewed at `now`, when its renewal lies at
-    /// `share` (0 to 1) of its life. A clock before notBefore has jumped back: it renews nothing.
+    /// Returns whether renewal is due at `now`, given a renewal point at `share` (0 to 1) of the
+    /// validity period. A `now` before notBefore means the clock jumped back; renewal is not due.
     #[must_use]
     pub fn renewal(&self, share: f64, now: SystemTime) -> Renewal {
         let life = self
@@ -92,19 +92,19 @@ impl Validity {
         }
     }
 
-    /// Whether `now` is after the end.
+    /// Returns whether the certificate has expired at `now`.
     #[must_use]
     pub fn expired(&self, now: SystemTime) -> bool {
         now > self.not_after
     }
 }
 
-/// A node's own certificate.
+/// A parsed node certificate.
 #[derive(Clone, Debug)]
 pub struct Leaf {
-    /// Whose it is.
+    /// The node that the certificate identifies.
     pub identity: PeerIdentity,
-    /// How long it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 
@@ -112,7 +112,7 @@ impl Leaf {
     /// Reads the first certificate of a PEM chain.
     ///
     /// # Errors
-    /// It is unreadable or not one of a swarm node.
+    /// Fails if the certificate cannot be parsed or is not a swarm node certificate.
     pub fn from_chain_pem(pem: &[u8]) -> Result<Self, CertError> {
         Self::from_der(&chain_from_pem(pem)?[0])
     }
@@ -120,7 +120,7 @@ impl Leaf {
     /// Reads a certificate.
     ///
     /// # Errors
-    /// It is unreadable or not one of a swarm node.
+    /// Fails if the certificate cannot be parsed or is not a swarm node certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, CertError> {
         let parsed = parse(der)?;
         let [o, ou, cn] = names(&parsed)?;
@@ -129,7 +129,7 @@ impl Leaf {
             Some(value) => (value.as_str().ok())
                 .and_then(|text| text.parse().ok())
                 .ok_or_else(|| {
-                    CertError::NotOurs("its subject's serial number is no log index".to_owned())
+                    CertError::NotOurs("its subject's serial number is not a log index".to_owned())
                 })?,
         };
         let role = match ou {
@@ -160,7 +160,7 @@ pub(crate) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertError> {
     }
 }
 
-/// The subject's organisation, organisational unit and common name: cluster, what it is, who it is.
+/// Returns the subject's O, OU and CN: the cluster ID, the role and the holder's name.
 fn names<'a>(parsed: &'a X509Certificate<'a>) -> Result<[&'a str; 3], CertError> {
     let subject = parsed.subject();
     Ok([
@@ -178,12 +178,12 @@ fn validity_of(parsed: &X509Certificate<'_>) -> Validity {
     }
 }
 
-/// The cluster of a certificate, what its holder is, and who: of any that the cluster's root has issued.
+/// Returns the cluster ID, role and holder's name of any certificate issued by the cluster's root.
 pub(crate) fn subject(der: &[u8]) -> Result<[String; 3], CertError> {
     Ok(names(&parse(der)?)?.map(str::to_owned))
 }
 
-/// From when until when a certificate is valid.
+/// Returns the validity period of a DER-encoded certificate.
 pub(crate) fn validity(der: &[u8]) -> Result<Validity, CertError> {
     Ok(validity_of(&parse(der)?))
 }
@@ -203,48 +203,48 @@ fn one<'a>(
     match (value, values.next()) {
         (Some(value), None) => Ok(value),
         _ => Err(CertError::NotOurs(format!(
-            "its subject has not exactly one {what}"
+            "its subject must have exactly one {what}"
         ))),
     }
 }
 
-/// The certificates of a PEM text; at least one, at most eight.
+/// Parses a PEM chain of one to eight certificates.
 ///
 /// # Errors
-/// There is none, there are too many, or one is malformed.
+/// Fails if the chain is empty, too long or malformed.
 pub fn chain_from_pem(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertError> {
     let chain = CertificateDer::pem_slice_iter(pem)
         .take(9)
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| CertError::malformed("certificate", error))?;
     match chain.len() {
-        0 => Err(CertError::malformed("certificate", "there is none")),
+        0 => Err(CertError::malformed("certificate", "no certificate found in the PEM data")),
         1..=8 => Ok(chain),
-        _ => Err(CertError::malformed("certificate", "there are too many")),
+        _ => Err(CertError::malformed("certificate", "the chain has more than 8 certificates")),
     }
 }
 
-/// A block of PEM, with plain line ends.
+/// Encodes a PEM block with LF line endings.
 pub(crate) fn to_pem(tag: &str, der: &[u8]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new(tag, der), config)
 }
 
-/// The private key of a PEM text.
+/// Parses a PEM private key.
 ///
 /// # Errors
-/// There is none, or it is malformed.
+/// Fails if the key is missing or malformed.
 pub fn key_from_pem(pem: &[u8]) -> Result<PrivateKeyDer<'static>, CertError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| CertError::malformed("key", error))
 }
 
-/// Whether a chain leads to a root. Whether it has expired is another question.
+/// Verifies that a chain leads to a trusted root. Ignores expiry.
 pub(crate) fn verify(chain_pem: &[u8], root_pem: &str) -> Result<(), CertError> {
     let untrusted = |error: rustls::Error| CertError::Untrusted(error.to_string());
     let chain = chain_from_pem(chain_pem)?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(chain_from_pem(root_pem.as_bytes())?);
-    // When the last of them began: managers with different clocks may have made them.
+    // Verify at the latest notBefore of the chain: its issuers may have had different clocks.
     let own = validity(&chain[0])?;
     let begins = chain
         .iter()
@@ -260,10 +260,10 @@ pub(crate) fn verify(chain_pem: &[u8], root_pem: &str) -> Result<(), CertError> 
     .map_err(untrusted)
 }
 
-/// Subject and public key of the first certificate, as DER.
+/// Returns the subject and public key of the first certificate, as DER.
 ///
 /// # Errors
-/// It is unreadable.
+/// Fails if the certificate cannot be parsed.
 pub fn subject_and_key(pem: &[u8]) -> Result<[Vec<u8>; 2], CertError> {
     let chain = chain_from_pem(pem)?;
     let parsed = parse(&chain[0])?;
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_due_from_its_share_of_the_life_on() {
+    fn renewal_is_due_after_the_given_share_of_the_validity_period() {
         assert_eq!(
             validity().renewal(0.5, at(14_990)),
             Renewal::In(Duration::from_secs(10))
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_jumped_back_renews_nothing_and_is_looked_at_again() {
+    fn a_clock_that_jumped_back_defers_renewal() {
         assert_eq!(
             validity().renewal(0.5, UNIX_EPOCH),
             Renewal::In(CLOCK_CHECK)

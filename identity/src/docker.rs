@@ -1,7 +1,9 @@
-//! Docker's API over TLS: the certificates of people, and what nodes show them.
+//! Certificates for the Docker API over TLS: client certificates for users, and server certificates
+//! for nodes.
 //!
-//! Both are of the cluster's root, and of no use in the cluster: their organisational units are no roles, and neither
-//! works the other way round. Which people are let in is decided at each connection by whoever accepts it.
+//! The cluster's root CA issues both, but neither is valid between nodes, because their OUs are not
+//! node roles. Each is also restricted to its own side of TLS. The listener decides on each
+//! connection which users are allowed.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -24,22 +26,22 @@ use crate::identity::{Identity, IdentityError, root_store};
 use crate::join::JoinError;
 use crate::verify::provider;
 
-/// SHA-256 of a certificate's DER.
+/// The SHA-256 digest of a certificate's DER encoding.
 pub type Fingerprint = [u8; 32];
 
-/// The fingerprint of a certificate.
+/// Computes the fingerprint of a certificate.
 #[must_use]
 pub fn fingerprint(der: &[u8]) -> Fingerprint {
     Sha256::digest(der).into()
 }
 
-/// A person's new certificate with its key.
+/// A newly issued user certificate and its private key.
 pub struct ClientKey {
-    /// The certificate alone, PEM.
+    /// The certificate without its chain, as PEM.
     pub cert_pem: String,
-    /// PKCS#8, PEM: a secret.
+    /// The secret private key, PKCS#8 in PEM.
     pub key_pem: Zeroizing<String>,
-    /// By which it is known.
+    /// The fingerprint that identifies the certificate.
     pub fingerprint: Fingerprint,
 }
 
@@ -49,8 +51,8 @@ impl fmt::Debug for ClientKey {
     }
 }
 
-/// Whether a node's certificate for Docker's API may have this name: an address or a DNS name, and not one by which
-/// nodes know each other's roles.
+/// Returns whether `name` is allowed in a Docker API server certificate: an IP address, or a DNS
+/// name other than the role names that nodes use to authenticate each other.
 #[must_use]
 pub fn is_server_name(name: &str) -> bool {
     if name.parse::<IpAddr>().is_ok() {
@@ -71,10 +73,10 @@ pub fn is_server_name(name: &str) -> bool {
 }
 
 impl RootCa {
-    /// A key and certificate with which `name` uses Docker's API.
+    /// Issues a Docker API client certificate and key for the user `name`.
     ///
     /// # Errors
-    /// The random number generator fails.
+    /// Fails if the random number generator fails.
     pub fn client(
         &self,
         name: &str,
@@ -94,10 +96,10 @@ impl RootCa {
         })
     }
 
-    /// What a node's Docker API shows, for the key of a request. Returns the chain as PEM.
+    /// Issues a node's Docker API server certificate for a CSR. Returns the chain as PEM.
     ///
     /// # Errors
-    /// A name is none ([`is_server_name`]), or the request is no good ([`RootCa::sign`]).
+    /// Fails if a name ([`is_server_name`]) or the CSR ([`RootCa::sign`]) is invalid.
     pub fn sign_server(
         &self,
         csr_pem: &[u8],
@@ -108,7 +110,7 @@ impl RootCa {
         now: SystemTime,
     ) -> Result<String, CaError> {
         if let Some(name) = names.iter().find(|name| !is_server_name(name)) {
-            return Err(CaError::Request(format!("{name:?} is no name of a host")));
+            return Err(CaError::Request(format!("{name:?} is not a valid host name")));
         }
         let mut params = named_params([cluster, ROLE_DOCKER, node], names, life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -116,14 +118,14 @@ impl RootCa {
     }
 }
 
-/// With which a node's Docker API accepts TLS. Every client must have a certificate of the root.
+/// The TLS settings of a node's Docker API. Clients need a certificate issued by the root CA.
 #[derive(Clone)]
 pub struct DockerServer {
-    /// For the next connections.
+    /// The configuration for new connections.
     pub config: Arc<ServerConfig>,
-    /// Until when clients take it.
+    /// The validity period of the server certificate.
     pub validity: cert::Validity,
-    /// Names and addresses that it is not for, since they are another node's.
+    /// Requested names and addresses that were left out because they belong to another node.
     pub refused: Vec<String>,
 }
 
@@ -133,10 +135,10 @@ impl fmt::Debug for DockerServer {
     }
 }
 
-/// Asks the manager at `addr` for what this node's Docker API shows to clients that reach it by `names`.
+/// Requests a Docker API server certificate for `names` from the manager at `addr`.
 ///
 /// # Errors
-/// The manager cannot be reached, or refuses.
+/// Fails if the manager is unreachable or rejects the request.
 pub async fn request_server(
     addr: &str,
     identity: &Arc<Identity>,
@@ -148,10 +150,10 @@ pub async fn request_server(
         csr_pem: key.csr_pem.clone().into(),
         names,
     };
-    let answer = crate::join::call(addr, client.issue_server_certificate(request)).await?;
-    let roots = identity.root_pem() + &String::from_utf8_lossy(&answer.client_roots_pem);
-    let config = server_config(&answer.cert_chain_pem, &key.key_pem, &roots);
-    let unusable = |source| JoinError::Answer {
+    let response = crate::join::call(addr, client.issue_server_certificate(request)).await?;
+    let roots = identity.root_pem() + &String::from_utf8_lossy(&response.client_roots_pem);
+    let config = server_config(&response.cert_chain_pem, &key.key_pem, &roots);
+    let unusable = |source| JoinError::InvalidResponse {
         addr: addr.to_owned(),
         source,
     };
@@ -159,7 +161,7 @@ pub async fn request_server(
     Ok(DockerServer {
         config: Arc::new(config),
         validity,
-        refused: answer.refused,
+        refused: response.refused,
     })
 }
 
@@ -180,30 +182,30 @@ fn server_config(
         .with_client_cert_verifier(clients)
         .with_single_cert(chain, cert::key_from_pem(key_pem.as_bytes())?)
         .map_err(IdentityError::Tls)?;
-    // A resumed session would go on with a certificate that was revoked.
+    // A resumed session would bypass the revocation check.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok((config, validity))
 }
 
-/// A person who has come with a certificate of the root.
+/// A user who has connected with a client certificate issued by the root CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Client {
-    /// Whose certificate it is.
+    /// The user name in the certificate.
     pub name: String,
-    /// By which it is let in, or not.
+    /// The fingerprint, which is checked against the list of allowed certificates.
     pub fingerprint: Fingerprint,
 }
 
-/// Who has connected. The certificates of nodes are no people's.
+/// Identifies the user of a client certificate. Node certificates are not accepted.
 ///
 /// # Errors
-/// Why this is nobody who may use Docker's API.
+/// Fails if the certificate is not a user certificate of this cluster.
 pub fn client_of(der: &[u8], cluster: &ClusterId) -> Result<Client, cert::CertError> {
     let [its_cluster, unit, name] = cert::subject(der)?;
     if unit != ROLE_CLIENT || its_cluster != cluster.as_str() {
         return Err(cert::CertError::NotOurs(format!(
-            "it is of {unit} {name} in {its_cluster}, and not a person's of this cluster"
+            "it belongs to {unit} {name} in cluster {its_cluster} and is not a user certificate of this cluster"
         )));
     }
     Ok(Client {
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_s_certificate_is_no_node_s_and_the_other_way_round() {
+    fn user_and_node_certificates_are_not_interchangeable() {
         let (root, cluster) = (root(), ClusterId::from("c1"));
         let life = Duration::from_secs(7200);
         let client = root

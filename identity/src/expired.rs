@@ -1,4 +1,5 @@
-//! How a node shows who it is when TLS no longer takes its certificate: it signs its request with the old key.
+//! Authenticates a node whose certificate has expired. TLS rejects such a certificate, so the node
+//! signs its renewal request with the old key.
 
 use rcgen::{KeyPair, SigningKey as _};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
@@ -8,7 +9,7 @@ use crate::ca::CaError;
 use crate::cert::{self, CertError, Leaf};
 use crate::identity::KeyMaterial;
 
-/// Adds the proof to a request that has its `csr_pem`.
+/// Adds the expired chain and a signature over `csr_pem`, which must be set, to the request.
 pub(crate) fn prove(
     request: &mut IssueCertificateRequest,
     old: &KeyMaterial,
@@ -19,10 +20,10 @@ pub(crate) fn prove(
     Ok(())
 }
 
-/// The certificate of whoever has made the request.
+/// Verifies the proof in a request and returns the sender's expired certificate.
 ///
 /// # Errors
-/// It is not of this root, or the request was not signed with its key.
+/// Fails if this root did not issue the certificate, or the request is not signed with its key.
 pub fn holder(request: &IssueCertificateRequest, root_pem: &str) -> Result<Leaf, CertError> {
     cert::verify(&request.expired_chain_pem, root_pem)?;
     let der = &cert::chain_from_pem(&request.expired_chain_pem)?[0];
@@ -45,7 +46,7 @@ mod tests {
     use crate::{NewKey, PeerIdentity, RootCa};
 
     #[test]
-    fn only_the_holder_of_the_key_is_taken_for_the_node() {
+    fn an_expired_certificate_authenticates_only_with_its_key() {
         let long_ago = SystemTime::now() - Duration::from_secs(1_000_000);
         let (root, key) = (
             RootCa::create(long_ago).unwrap(),

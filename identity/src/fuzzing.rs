@@ -1,7 +1,7 @@
 //! Entry points for fuzzing: join tokens, certificate requests, certificates, the key file.
 //!
-//! Each function takes what somebody else may send and panics when a rule is
-//! broken; `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is violated; `seeds` returns
+//! valid inputs. Built only with the `fuzzing` feature.
 
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
@@ -28,7 +28,7 @@ fn subject() -> PeerIdentity {
     }
 }
 
-/// A join token as somebody types it.
+/// Fuzzes the join token parser.
 pub fn join_token(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else {
         return;
@@ -38,18 +38,18 @@ pub fn join_token(data: &[u8]) {
             assert_eq!(token.as_str(), text);
             assert!(same_token(token.as_str(), text));
             assert_eq!(token.digest().len(), 50);
-            // What is public may be the same by chance.
+            // The public part may contain the secret by coincidence.
             let (public, secret) = text.split_at(text.len() - 25);
             assert!(public.contains(secret) || !format!("{token:?}").contains(secret));
         }
-        // One sentence, whatever was given.
+        // The error stays short for any input.
         Err(error) => assert!(error.to_string().len() < 200, "{error}"),
     }
 }
 
-/// A certificate request: whatever it asks for, the certificate says what the CA
-/// decided. The first byte chooses how the rest is packed: as it is, as PEM, or as the
-/// attributes of a request that is properly signed.
+/// Fuzzes CSR signing: whatever a CSR requests, the certificate has the fields set by the CA. The
+/// first byte selects how the remaining bytes are used: unchanged, wrapped in PEM, or as the
+/// attributes of a correctly signed CSR.
 pub fn certificate_request(data: &[u8]) {
     let Some((&form, rest)) = data.split_first() else {
         return;
@@ -74,7 +74,7 @@ pub fn certificate_request(data: &[u8]) {
     }
 }
 
-/// DER: a value of `tag` around `content`.
+/// Encodes `content` as a DER value with the given tag.
 fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     let mut out = vec![tag];
     match content.len() {
@@ -90,7 +90,7 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A PKCS#10 request with these bytes as its attributes, signed with its own key.
+/// Builds a self-signed PKCS#10 request with these bytes as its attributes.
 fn signed_request(attributes: &[u8]) -> Vec<u8> {
     use ring::rand::SystemRandom;
     use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
@@ -128,21 +128,21 @@ fn signed_request(attributes: &[u8]) -> Vec<u8> {
     )
 }
 
-/// Certificates, chains, private keys and the node's key file.
+/// Fuzzes the parsers of certificates, chains, private keys and the node's key file.
 pub fn certificate(data: &[u8]) {
     let _ = Leaf::from_der(data);
     let _ = cert::key_from_pem(data);
     let _ = RootDigest::of_pem(data);
     if let Ok(chain) = cert::chain_from_pem(data) {
         assert!((1..=8).contains(&chain.len()));
-        // What was read is written to something that reads the same.
+        // Round trip: re-encoding and parsing gives the same chain.
         let text: String = chain
             .iter()
             .map(|der| cert::to_pem("CERTIFICATE", der))
             .collect();
         assert_eq!(cert::chain_from_pem(text.as_bytes()), Ok(chain));
     }
-    // As it is, and with a checksum that fits.
+    // Decode the key file both unchanged and with a valid checksum appended.
     let sum = cert::to_pem("SWARM CHECKSUM", &Sha256::digest(data));
     let summed = [data, sum.as_bytes()].concat();
     for stored in [data, &summed].into_iter().flat_map(keystore::decode) {
@@ -170,7 +170,7 @@ pub mod seeds {
         let csr = NewKey::generate().expect("a key can be made").csr_pem;
         let plain = pem::parse(&csr).expect("just made").into_contents();
         // extensionRequest: basicConstraints CA:TRUE.
-        let wish = [
+        let extension = [
             0x30, 0x1d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x0e, 0x31,
             0x10, 0x30, 0x0e, 0x30, 0x0c, 0x06, 0x03, 0x55, 0x1d, 0x13, 0x04, 0x05, 0x30, 0x03,
             0x01, 0x01, 0xff,
@@ -179,7 +179,7 @@ pub mod seeds {
             [&[0], csr.as_bytes()].concat(),
             [&[1], plain.as_slice()].concat(),
             vec![2],
-            [&[2], wish.as_slice()].concat(),
+            [&[2], extension.as_slice()].concat(),
         ]
     }
 

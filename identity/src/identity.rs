@@ -1,8 +1,7 @@
-//! This node's live identity: its certificate, key and roots, exchanged while everything runs.
+//! This node's TLS identity: its certificate, key and trusted roots, replaceable at run time.
 //!
-//! Every new connection, either way, takes the newest certificate and roots;
-//! connections that exist keep what they were made with. Opens connections;
-//! starts no loops.
+//! Every new inbound or outbound connection uses the latest certificate and roots; existing
+//! connections are unaffected. Opens connections; starts no loops.
 
 pub mod trust;
 
@@ -34,49 +33,50 @@ use crate::cert::{self, CertError, Leaf, Renewal, Validity};
 use crate::net::{Net, Tcp};
 use crate::verify::{self, provider};
 
-/// Until the other host has answered; and together with TLS where somebody waits for an answer.
+/// Timeout of the TCP connect. On request channels it also covers the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// With TLS, on a connection for a session: whoever opens it knows how long to wait. Longer is in vain.
+/// Upper bound for the TCP connect and TLS handshake of a session channel. The agent applies its
+/// own timeout; waiting longer than this is useless.
 pub const SESSION_CONNECT_MAX: Duration = Duration::from_secs(60);
-/// How long to wait for a connection, and how one on which nothing is heard is probed.
+/// The connect timeout and HTTP/2 keep-alive settings of a channel.
 #[derive(Clone, Copy)]
-pub(crate) struct Probes {
-    /// After so long without a word,
+pub(crate) struct ChannelTimeouts {
+    /// Idle time before a keep-alive ping.
     interval: Duration,
-    /// and given up without an answer after so long.
+    /// Time to wait for the reply to a ping before closing the connection.
     timeout: Duration,
-    /// Connection and TLS together.
+    /// Timeout of the TCP connect and TLS handshake together.
     connect: Duration,
 }
 
-/// Somebody waits for an answer.
-pub(crate) const CALLS: Probes = Probes {
+/// Settings for request channels: short timeouts, because a client is waiting for the response.
+pub(crate) const CALLS: ChannelTimeouts = ChannelTimeouts {
     interval: Duration::from_secs(2),
     timeout: Duration::from_secs(2),
     connect: CONNECT_TIMEOUT,
 };
-/// An agent's session, whose manager may hang.
-const SESSIONS: Probes = Probes {
+/// Settings for an agent's session, which must detect a hung manager.
+const SESSIONS: ChannelTimeouts = ChannelTimeouts {
     interval: SESSION_PROBE_INTERVAL,
     timeout: SESSION_PROBE_TIMEOUT,
     connect: SESSION_CONNECT_MAX,
 };
-/// Room for a snapshot's pieces on a long line.
+/// HTTP/2 stream window in bytes, sized for snapshot chunks on a high-latency link.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
-/// A certificate is renewed at a point of its life between these, chosen at
-/// random, so that nodes that joined together do not all renew together.
+/// Start of the renewal window, as a fraction of the validity period. Each node picks a random
+/// point up to `RENEW_UNTIL`, so that nodes that joined together do not renew together.
 const RENEW_FROM: f64 = 0.5;
 const RENEW_UNTIL: f64 = 0.8;
 
-/// Certificate, key and root, as PEM.
+/// A node's certificate chain, private key and trusted roots, as PEM.
 #[derive(Clone)]
 pub struct KeyMaterial {
-    /// The leaf, the root that has issued it, then what leads to that from earlier roots.
+    /// The leaf, its issuing root, then the cross-signed certificates from earlier roots.
     pub chain_pem: String,
     /// The leaf's key, PKCS#8.
     pub key_pem: Zeroizing<String>,
-    /// The roots that others' certificates are verified with.
+    /// The roots used to verify peers' certificates.
     pub root_pem: String,
 }
 
@@ -89,21 +89,21 @@ impl fmt::Debug for KeyMaterial {
 /// Key material that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A part cannot be read.
+    /// A certificate or the key cannot be parsed.
     #[error(transparent)]
     Certificate(#[from] CertError),
-    /// The parts do not fit together.
-    #[error("certificate, key and root do not fit together: {0}")]
+    /// The certificate, key and root do not match.
+    #[error("the certificate, key and root CA do not match: {0}")]
     Tls(#[source] rustls::Error),
-    /// The verifier for callers cannot be made.
-    #[error("cannot verify with this root: {0}")]
+    /// The certificate verifier cannot be built.
+    #[error("cannot build a certificate verifier for this root CA: {0}")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
     /// A certificate of another node or cluster.
-    #[error("the new certificate is for {new}, this node is {old}")]
-    Stranger {
-        /// Node and cluster of the new one.
+    #[error("the new certificate is for {new}, but this is {old}")]
+    WrongNode {
+        /// Node and cluster of the new certificate.
         new: String,
-        /// Node and cluster of this one.
+        /// Node and cluster of the current certificate.
         old: String,
     },
 }
@@ -114,7 +114,7 @@ struct Live {
     renew_at: f64,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    /// The same, for urgent connections.
+    /// Like `client`, but also offers the ALPN protocol of urgent connections.
     urgent: Arc<ClientConfig>,
 }
 
@@ -145,18 +145,18 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// An identity from what the key store holds or the CA has issued, on the machine's network.
+    /// Creates an identity from stored or newly issued key material, using the host's network.
     ///
     /// # Errors
-    /// The parts are unreadable or do not fit together.
+    /// Fails if the certificate, key or root cannot be parsed, or if they do not match.
     pub fn new(material: KeyMaterial) -> Result<Arc<Self>, IdentityError> {
         Self::on(material, Tcp::shared())
     }
 
-    /// The same, on this network.
+    /// Like [`Identity::new`], but uses the given network.
     ///
     /// # Errors
-    /// Those of [`Identity::new`].
+    /// Fails as [`Identity::new`] does.
     pub fn on(material: KeyMaterial, net: Arc<dyn Net>) -> Result<Arc<Self>, IdentityError> {
         Ok(Arc::new(Self {
             live: ArcSwap::from_pointee(Live::new(material)?),
@@ -166,55 +166,56 @@ impl Identity {
         }))
     }
 
-    /// What the servers of its connections are checked against.
+    /// Returns the known managers and epoch, which servers are checked against.
     #[must_use]
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 
-    /// What its connections are made on.
+    /// Returns the network used for connections.
     pub(crate) fn net(&self) -> &Arc<dyn Net> {
         &self.net
     }
 
-    /// Who this node is.
+    /// Returns the identity in the current certificate.
     #[must_use]
     pub fn peer(&self) -> PeerIdentity {
         self.live.load().leaf.identity.clone()
     }
 
-    /// This node's ID. Never changes.
+    /// Returns this node's ID, which never changes.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.live.load().leaf.identity.node_id.clone()
     }
 
-    /// The role of the present certificate.
+    /// Returns the role in the current certificate.
     #[must_use]
     pub fn role(&self) -> NodeRole {
         self.live.load().leaf.identity.role
     }
 
-    /// The cluster's ID. Never changes.
+    /// Returns the cluster's ID, which never changes.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         self.live.load().leaf.identity.cluster_id.clone()
     }
 
-    /// The trusted roots, PEM.
+    /// Returns the trusted roots as PEM.
     #[must_use]
     pub fn root_pem(&self) -> String {
         self.live.load().material.root_pem.clone()
     }
 
-    /// Digest of the (first) trusted root.
+    /// Returns the digest of the first trusted root.
     #[must_use]
     pub fn root_digest(&self) -> RootDigest {
         RootDigest::of_pem(self.live.load().material.root_pem.as_bytes())
-            .expect("the root was parsed when it was taken in")
+            .expect("the root was parsed when it was loaded")
     }
 
-    /// Digest of the root that has issued the certificate. While the root is rotated, that is not the trusted one.
+    /// Returns the digest of the root that issued the certificate. During a CA rotation, it differs
+    /// from the trusted root.
     #[must_use]
     pub fn issuer_digest(&self) -> RootDigest {
         let chain = cert::chain_from_pem(self.live.load().material.chain_pem.as_bytes())
@@ -224,30 +225,29 @@ impl Identity {
             .map_or_else(|| self.root_digest(), |der| RootDigest::of_der(der))
     }
 
-    /// From when until when the present certificate is valid.
+    /// Returns the validity period of the current certificate.
     #[must_use]
     pub fn validity(&self) -> Validity {
         self.live.load().leaf.validity
     }
 
-    /// Whether the present certificate is to be renewed, by the clock of the caller.
+    /// Returns whether the current certificate is due for renewal at `now`.
     #[must_use]
     pub fn renewal(&self, now: SystemTime) -> Renewal {
         let live = self.live.load();
         live.leaf.validity.renewal(live.renew_at, now)
     }
 
-    /// Certificate, key and root.
+    /// Returns a copy of the certificate chain, key and roots.
     #[must_use]
     pub fn material(&self) -> KeyMaterial {
         self.live.load().material.clone()
     }
 
-    /// Takes a renewed certificate (another role is fine) or another root:
-    /// connections from now on use it.
+    /// Installs a renewed certificate, possibly with another role or root, for new connections.
     ///
     /// # Errors
-    /// It does not fit together, or belongs to another node or cluster; nothing is changed then.
+    /// Fails without changes if the material is inconsistent or belongs to another node or cluster.
     pub fn replace(&self, material: KeyMaterial) -> Result<(), IdentityError> {
         self.check_successor(&material)?;
         self.live.store(Arc::new(Live::new(material)?));
@@ -255,16 +255,16 @@ impl Identity {
         Ok(())
     }
 
-    /// Whether [`Identity::replace`] would take this.
+    /// Checks that [`Identity::replace`] would accept `material`.
     ///
     /// # Errors
-    /// Those of `replace`.
+    /// Fails as [`Identity::replace`] does.
     pub fn check_successor(&self, material: &KeyMaterial) -> Result<(), IdentityError> {
         let (is, was) = (check(material)?.identity, self.peer());
         if is.node_id != was.node_id || is.cluster_id != was.cluster_id {
             let name =
                 |peer: &PeerIdentity| format!("node {} of {}", peer.node_id, peer.cluster_id);
-            return Err(IdentityError::Stranger {
+            return Err(IdentityError::WrongNode {
                 new: name(&is),
                 old: name(&was),
             });
@@ -272,28 +272,28 @@ impl Identity {
         Ok(())
     }
 
-    /// Changes with every [`Identity::replace`]. Whoever holds long connections
-    /// makes new ones when the role changes.
+    /// Returns a receiver that is notified on every [`Identity::replace`]. Owners of long-lived
+    /// connections use it to reconnect when the role changes.
     #[must_use]
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.generation.subscribe()
     }
 
-    /// A connection to the manager at `addr` (host:port), made when it is first
-    /// used and made again when it is lost, each time with the newest
-    /// certificate. The other side must be a current manager of this cluster: see [`trust`].
+    /// Returns a channel to the manager at `addr` (host:port). It connects on first use and after a
+    /// connection loss, each time with the latest certificate. The server must be a current manager
+    /// of this cluster: see [`trust`].
     ///
     /// # Errors
-    /// `addr` is not host:port.
+    /// Fails if `addr` is not host:port.
     pub fn channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
         self.connect(addr, CALLS, |live| &live.client, Some(self.admission(addr)))
     }
 
-    /// The same, for an agent's session: it must send something every few seconds. A host that has answered is
-    /// waited for as long as [`SESSION_CONNECT_MAX`].
+    /// Like [`Identity::channel`], but for an agent's session, which must send a message every few
+    /// seconds. Once TCP has connected, the handshake may take up to [`SESSION_CONNECT_MAX`].
     ///
     /// # Errors
-    /// `addr` is not host:port.
+    /// Fails if `addr` is not host:port.
     pub fn session_channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
         self.connect(
             addr,
@@ -303,12 +303,12 @@ impl Identity {
         )
     }
 
-    /// The same, for what must not wait behind other work at the other side: see
-    /// [`crate::Listener::incoming_with_urgent`]. Any manager's certificate is accepted: Raft messages name their
-    /// receiver and epoch, and an election must not depend on a quorum.
+    /// Like [`Identity::channel`], but for requests that must not queue behind the server's other
+    /// work: see [`crate::Listener::incoming_with_urgent`]. Accepts any manager certificate, since
+    /// Raft messages name their receiver and epoch, and an election must not depend on a quorum.
     ///
     /// # Errors
-    /// `addr` is not host:port.
+    /// Fails if `addr` is not host:port.
     pub fn urgent_channel(self: &Arc<Self>, addr: &str) -> Result<Channel, AddrError> {
         self.connect(addr, CALLS, |live| &live.urgent, None)
     }
@@ -320,20 +320,20 @@ impl Identity {
         })
     }
 
-    /// With the configuration that is in use whenever a connection is made.
+    /// Creates a lazy channel that uses the TLS configuration current at each connection attempt.
     fn connect(
         self: &Arc<Self>,
         addr: &str,
-        probes: Probes,
+        timeouts: ChannelTimeouts,
         config: fn(&Live) -> &Arc<ClientConfig>,
         check: Option<ServerCheck>,
     ) -> Result<Channel, AddrError> {
         let identity = Arc::clone(self);
         let config = move || Arc::clone(config(&identity.live.load()));
-        connect_checked(Arc::clone(&self.net), addr, probes, config, check)
+        connect_checked(Arc::clone(&self.net), addr, timeouts, config, check)
     }
 
-    /// TLS for the next connection that is accepted.
+    /// Returns the TLS configuration for the next accepted connection.
     pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.live.load().server)
     }
@@ -349,27 +349,27 @@ impl fmt::Debug for Identity {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid address {addr:?}: it must be host:port")]
 pub struct AddrError {
-    /// As given.
+    /// The address as given.
     pub addr: String,
 }
 
-/// A channel over TLS whose configuration is asked for at each connection.
+/// Creates a lazy TLS channel that calls `config` on each connection attempt.
 pub(crate) fn connect_lazy(
     net: Arc<dyn Net>,
     addr: &str,
-    probes: Probes,
+    timeouts: ChannelTimeouts,
     config: impl Fn() -> Arc<ClientConfig> + Clone + Send + Sync + 'static,
 ) -> Result<Channel, AddrError> {
-    connect_checked(net, addr, probes, config, None)
+    connect_checked(net, addr, timeouts, config, None)
 }
 
-/// Decides on the server's node ID after each handshake, before any request is sent.
+/// A check of the server's node ID that runs after each handshake, before any request is sent.
 type ServerCheck = Arc<dyn Fn(NodeId) -> BoxFuture<'static, Result<(), Distrust>> + Send + Sync>;
 
 fn connect_checked(
     net: Arc<dyn Net>,
     addr: &str,
-    probes: Probes,
+    timeouts: ChannelTimeouts,
     config: impl Fn() -> Arc<ClientConfig> + Clone + Send + Sync + 'static,
     check: Option<ServerCheck>,
 ) -> Result<Channel, AddrError> {
@@ -383,28 +383,28 @@ fn connect_checked(
     // The scheme is http because TLS is done by the connector.
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|_| wrong())?
-        .http2_keep_alive_interval(probes.interval)
-        .keep_alive_timeout(probes.timeout)
+        .http2_keep_alive_interval(timeouts.interval)
+        .keep_alive_timeout(timeouts.timeout)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .connect_timeout(probes.connect);
+        .connect_timeout(timeouts.connect);
     let target: Arc<str> = addr.into();
     let connector = tower::service_fn(move |_: http::Uri| {
         let (net, target, config) = (Arc::clone(&net), Arc::clone(&target), config());
         let check = check.clone();
         async move {
             let connect = async {
-                let answered = tokio::time::timeout(CONNECT_TIMEOUT, net.connect(&target));
-                let stream = answered
+                let connecting = tokio::time::timeout(CONNECT_TIMEOUT, net.connect(&target));
+                let stream = connecting
                     .await
-                    .map_err(|_| too_late(&target, CONNECT_TIMEOUT))??;
+                    .map_err(|_| timeout_error(&target, CONNECT_TIMEOUT))??;
                 let name = ServerName::try_from(ROLE_MANAGER).expect("a constant DNS name");
                 TlsConnector::from(config).connect(name, stream).await
             };
-            let stream = tokio::time::timeout(probes.connect, connect)
+            let stream = tokio::time::timeout(timeouts.connect, connect)
                 .await
-                .map_err(|_| too_late(&target, probes.connect))??;
+                .map_err(|_| timeout_error(&target, timeouts.connect))??;
             if let Some(check) = check {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let leaf = Leaf::from_der(chain.first().map_or(&[][..], |der| der.as_ref()));
@@ -417,7 +417,7 @@ fn connect_checked(
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-fn too_late(target: &str, waited: Duration) -> std::io::Error {
+fn timeout_error(target: &str, waited: Duration) -> std::io::Error {
     let message = format!("no connection to {target} within {waited:?}");
     std::io::Error::new(std::io::ErrorKind::TimedOut, message)
 }
@@ -430,7 +430,7 @@ pub(crate) fn root_store(root_pem: &str) -> Result<RootCertStore, IdentityError>
     Ok(roots)
 }
 
-/// Whether certificate, key and root fit together, and whose they are.
+/// Verifies that the certificate, key and root match, and returns the parsed certificate.
 pub(crate) fn check(material: &KeyMaterial) -> Result<Leaf, IdentityError> {
     let live = Live::new(material.clone())?;
     cert::verify(material.chain_pem.as_bytes(), &material.root_pem)?;
@@ -438,7 +438,7 @@ pub(crate) fn check(material: &KeyMaterial) -> Result<Leaf, IdentityError> {
 }
 
 const ALPN: &[u8] = b"h2";
-/// What a connection speaks that must not wait: the same.
+/// ALPN protocol name that marks an urgent connection. The protocol is still HTTP/2.
 pub(crate) const URGENT: &[u8] = b"swarm-urgent";
 
 fn server_config(material: &KeyMaterial) -> Result<ServerConfig, IdentityError> {
@@ -454,7 +454,7 @@ fn server_config(material: &KeyMaterial) -> Result<ServerConfig, IdentityError> 
         )
         .map_err(IdentityError::Tls)?;
     config.alpn_protocols = vec![URGENT.to_vec(), ALPN.to_vec()];
-    // A resumed session would go on with a certificate that has expired or was replaced.
+    // A resumed session could outlive the expiry or replacement of a certificate.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

@@ -1,4 +1,7 @@
-//! Joining: the root is fetched and checked against the token before anything else is said.
+//! Requests node certificates from a manager, to join a cluster or to renew.
+//!
+//! A joining node fetches the root certificate and checks it against the join token before it sends
+//! anything else.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,59 +30,59 @@ use crate::net::Net;
 use crate::token::JoinToken;
 use crate::verify::{self, provider};
 
-/// For one call, with the connection.
+/// Timeout of one request, including the connection setup.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// A root or a chain has some 2 KiB.
-const ANSWER_MAX: usize = 128 << 10;
+/// Maximum response size in bytes. A root certificate or a chain has about 2 KiB.
+const RESPONSE_MAX: usize = 128 << 10;
 
-/// Why a certificate was not got.
+/// An error in obtaining a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Not host:port.
+    /// The address is not host:port.
     #[error(transparent)]
     Addr(#[from] AddrError),
-    /// The other side is not the cluster that the token is from.
+    /// The server belongs to a different cluster than the token.
     #[error("remote CA does not match fingerprint. Expected: {expected} (at {addr}: {found})")]
     Fingerprint {
-        /// The manager asked.
+        /// The manager's address.
         addr: String,
         /// The token's digest, base 36.
         expected: String,
         /// The digest of the root it presented, base 36.
         found: String,
     },
-    /// The manager refused, or could not be reached.
+    /// The manager rejected the request or is unreachable.
     #[error("{addr}: {}", status.message())]
     Call {
-        /// The manager asked.
+        /// The manager's address.
         addr: String,
-        /// Its answer.
+        /// The gRPC error.
         status: Box<tonic::Status>,
     },
-    /// No answer in time.
+    /// The request timed out.
     #[error("{addr} did not answer within {CALL_TIMEOUT:?}")]
     Timeout {
-        /// The manager asked.
+        /// The manager's address.
         addr: String,
     },
-    /// What came back cannot be used.
-    #[error("{addr} answered with an unusable certificate")]
-    Answer {
-        /// The manager asked.
+    /// The response contains an unusable certificate.
+    #[error("{addr} returned an unusable certificate")]
+    InvalidResponse {
+        /// The manager's address.
         addr: String,
-        /// Why.
+        /// The cause.
         #[source]
         source: IdentityError,
     },
-    /// What came back is of no use any more.
+    /// The issued certificate has already expired.
     #[error(
         "{addr} issued a certificate that has expired already: the clock of that manager or of this machine is wrong"
     )]
     Expired {
-        /// The manager asked.
+        /// The manager's address.
         addr: String,
     },
-    /// A key could not be made.
+    /// Key generation failed.
     #[error(transparent)]
     Key(#[from] CaError),
     /// TLS could not be set up.
@@ -88,7 +91,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// Another manager, or the same one later, may answer differently.
+    /// Returns whether a retry, with this or another manager, may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
         match self {
@@ -102,23 +105,22 @@ impl JoinError {
     }
 }
 
-/// Fetches the root (PEM) from the manager at `addr` (host:port) over a
-/// connection that nothing is known of yet, sends nothing but the question, and
-/// checks the answer against the token.
+/// Fetches the root certificate (PEM) from the manager at `addr` (host:port) and checks it against
+/// the digest in the token. The connection is not verified yet, so nothing else is sent on it.
 ///
 /// # Errors
-/// The manager cannot be reached, or its root is not the token's.
+/// Fails if the manager is unreachable or its root does not match the token.
 pub async fn fetch_root(
     net: &Arc<dyn Net>,
     addr: &str,
     token: &JoinToken,
 ) -> Result<String, JoinError> {
-    let answer = unchecked_root(net, addr).await?;
-    let unusable = |error: CertError| JoinError::Answer {
+    let response = unchecked_root(net, addr).await?;
+    let unusable = |error: CertError| JoinError::InvalidResponse {
         addr: addr.to_owned(),
         source: error.into(),
     };
-    let found = RootDigest::of_pem(&answer.cert_pem).map_err(unusable)?;
+    let found = RootDigest::of_pem(&response.cert_pem).map_err(unusable)?;
     if !token.matches_root(&found) {
         return Err(JoinError::Fingerprint {
             addr: addr.to_owned(),
@@ -126,12 +128,12 @@ pub async fn fetch_root(
             found: found.base36(),
         });
     }
-    // Only the certificate whose digest was checked is trusted, whatever else came along.
-    let chain = crate::cert::chain_from_pem(&answer.cert_pem).map_err(unusable)?;
+    // Trust only the certificate whose digest was checked; ignore any others in the response.
+    let chain = crate::cert::chain_from_pem(&response.cert_pem).map_err(unusable)?;
     Ok(crate::cert::to_pem("CERTIFICATE", &chain[0]))
 }
 
-/// Whether a manager of any swarm answers at `addr`, whatever its root and the state of its certificate.
+/// Returns whether a manager of any swarm responds at `addr`. Does not verify its certificate.
 pub async fn is_manager(net: &Arc<dyn Net>, addr: &str) -> bool {
     unchecked_root(net, addr).await.is_ok()
 }
@@ -142,11 +144,11 @@ async fn unchecked_root(net: &Arc<dyn Net>, addr: &str) -> Result<GetRootCaRespo
     call(addr, client.get_root_ca(GetRootCaRequest {})).await
 }
 
-/// Asks the manager at `addr`, verified with `root_pem`, for a new node's
-/// certificate. The role is the token's.
+/// Requests a new node's certificate from the manager at `addr`, which is verified against
+/// `root_pem`. The token determines the role.
 ///
 /// # Errors
-/// The manager cannot be reached, is not of this root, or refuses the token.
+/// Fails if the manager is unreachable, has another root, or rejects the token.
 pub async fn request_certificate(
     net: &Arc<dyn Net>,
     addr: &str,
@@ -164,10 +166,10 @@ pub async fn request_certificate(
     request_with(net, addr, root_pem, request).await
 }
 
-/// The same with any request; its `csr_pem` is made here.
+/// Like [`request_certificate`], but sends the given request. Fills in its `csr_pem`.
 ///
 /// # Errors
-/// Those of [`request_certificate`].
+/// Fails as [`request_certificate`] does.
 pub async fn request_with(
     net: &Arc<dyn Net>,
     addr: &str,
@@ -176,15 +178,15 @@ pub async fn request_with(
 ) -> Result<KeyMaterial, JoinError> {
     let key = NewKey::generate()?;
     request.csr_pem = key.csr_pem.clone().into();
-    let answer = call(
+    let response = call(
         addr,
         anonymous(net, addr, root_pem)?.issue_certificate(request),
     )
     .await?;
-    accept(addr, answer, key, root_pem)
+    accept(addr, response, key, root_pem)
 }
 
-/// Verifies the manager, and shows no certificate.
+/// Creates a CA client that verifies the manager and presents no client certificate.
 fn anonymous(
     net: &Arc<dyn Net>,
     addr: &str,
@@ -194,11 +196,11 @@ fn anonymous(
     ca_client(net, addr, client_builder(verifier)?.with_no_client_auth())
 }
 
-/// Asks the manager at `addr` for this node's next certificate, over mutual
-/// TLS with the present one.
+/// Requests this node's next certificate from the manager at `addr`, over mutual TLS with the
+/// current certificate.
 ///
 /// # Errors
-/// The manager cannot be reached, or refuses.
+/// Fails if the manager is unreachable or rejects the request.
 pub async fn renew_certificate(
     addr: &str,
     identity: &Arc<Identity>,
@@ -209,18 +211,18 @@ pub async fn renew_certificate(
         ..Default::default()
     };
     let root_pem = identity.root_pem();
-    let mut client = CaClient::new(identity.channel(addr)?).max_decoding_message_size(ANSWER_MAX);
-    // Also with one that has expired: it may be this machine's clock that is wrong.
-    let mut answer = call(addr, client.issue_certificate(request.clone())).await;
-    if answer.is_err() && identity.validity().expired(SystemTime::now()) {
+    let mut client = CaClient::new(identity.channel(addr)?).max_decoding_message_size(RESPONSE_MAX);
+    // Try mutual TLS even if the certificate seems expired: the local clock may be wrong.
+    let mut response = call(addr, client.issue_certificate(request.clone())).await;
+    if response.is_err() && identity.validity().expired(SystemTime::now()) {
         expired::prove(&mut request, &identity.material())?;
-        answer = call(
+        response = call(
             addr,
             anonymous(identity.net(), addr, &root_pem)?.issue_certificate(request),
         )
         .await;
     }
-    accept(addr, answer?, key, &root_pem)
+    accept(addr, response?, key, &root_pem)
 }
 
 fn ca_client(
@@ -230,7 +232,7 @@ fn ca_client(
 ) -> Result<CaClient<Channel>, JoinError> {
     let config = Arc::new(finish_client(config));
     let channel = connect_lazy(Arc::clone(net), addr, CALLS, move || Arc::clone(&config))?;
-    Ok(CaClient::new(channel).max_decoding_message_size(ANSWER_MAX))
+    Ok(CaClient::new(channel).max_decoding_message_size(RESPONSE_MAX))
 }
 
 pub(crate) async fn call<T>(
@@ -251,20 +253,20 @@ pub(crate) async fn call<T>(
 
 fn accept(
     addr: &str,
-    answer: IssueCertificateResponse,
+    response: IssueCertificateResponse,
     key: NewKey,
     root_pem: &str,
 ) -> Result<KeyMaterial, JoinError> {
     let material = KeyMaterial {
-        chain_pem: String::from_utf8_lossy(&answer.cert_chain_pem).into_owned(),
+        chain_pem: String::from_utf8_lossy(&response.cert_chain_pem).into_owned(),
         key_pem: Zeroizing::new(key.key_pem),
-        // A manager that the old root vouches for says which one counts now.
-        root_pem: match answer.root_pem.is_empty() {
+        // The manager was verified against the old root, so it may announce a new root.
+        root_pem: match response.root_pem.is_empty() {
             true => root_pem.to_owned(),
-            false => String::from_utf8_lossy(&answer.root_pem).into_owned(),
+            false => String::from_utf8_lossy(&response.root_pem).into_owned(),
         },
     };
-    let leaf = check(&material).map_err(|source| JoinError::Answer {
+    let leaf = check(&material).map_err(|source| JoinError::InvalidResponse {
         addr: addr.to_owned(),
         source,
     })?;
@@ -276,7 +278,8 @@ fn accept(
     Ok(material)
 }
 
-/// Accepts any certificate: for the one question whose answer is checked by its digest.
+/// A verifier that accepts any certificate. Used only to fetch the root, which is then checked
+/// against its digest.
 struct NotYetVerified(Arc<CryptoProvider>);
 
 impl fmt::Debug for NotYetVerified {

@@ -1,7 +1,7 @@
-//! The node's key file: its key, certificate, root and the data key of its raft log.
+//! The node's key file: its private key, certificate, roots and the data key of its Raft log.
 //!
-//! All in one file, so that a crash at any time leaves either the old set or
-//! the new one, never a key without its certificate. With autolock, all of it is sealed with the unlock key.
+//! Everything is in one file, so a crash leaves either the old set or the new one, never a key
+//! without its certificate. With autolock, the whole file is encrypted with the unlock key.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -21,32 +21,32 @@ use crate::seal::{DataKey, Sealer};
 use crate::{cert, identity};
 
 const FILE: &str = "swarm-node.pem";
-/// The set has some 3 KiB.
+/// Maximum bytes read from the key file, which normally has about 3 KiB.
 const FILE_MAX: u64 = 256 << 10;
 const TAG_DATA_KEY: &str = "SWARM DATA KEY";
 const TAG_ROOT: &str = "SWARM ROOT CERTIFICATE";
 const TAG_CERTIFICATE: &str = "CERTIFICATE";
 const TAG_KEY: &str = "PRIVATE KEY";
-/// The last block: SHA-256 of everything before it. A flipped bit in a data key would otherwise
-/// only show as a log that does not open.
+/// PEM tag of the last block: the SHA-256 of all preceding bytes. Without it, a flipped bit in the
+/// data key would only show up as a log that cannot be decrypted.
 const TAG_CHECKSUM: &str = "SWARM CHECKSUM";
 
-/// The only block of a file that is sealed with the unlock key.
+/// PEM tag of the only block in a file that is encrypted with the unlock key.
 const TAG_LOCKED: &str = "SWARM LOCKED KEYS";
 const UNLOCK_KEY_PREFIX: &str = "SWMKEY-1-";
 
-/// What managers seal their key files with, and people keep.
+/// The autolock key, which encrypts the managers' key files and is kept by the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnlockKey(DataKey);
 
 impl UnlockKey {
-    /// A new one.
+    /// Generates a random key.
     #[must_use]
     pub fn random() -> Self {
         Self(DataKey::random())
     }
 
-    /// Reads what [`UnlockKey::text`] gives; `None` for all else.
+    /// Parses the output of [`UnlockKey::text`]. Returns `None` for any other input.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let bytes = STANDARD_NO_PAD
@@ -55,7 +55,7 @@ impl UnlockKey {
         Some(Self(DataKey::from_bytes(bytes.try_into().ok()?)))
     }
 
-    /// "SWMKEY-1-…", as Docker writes it: a secret.
+    /// Formats the key as "SWMKEY-1-…", like Docker. The result is secret.
     #[must_use]
     pub fn text(&self) -> String {
         format!(
@@ -65,55 +65,55 @@ impl UnlockKey {
     }
 }
 
-/// What a node keeps of its membership.
+/// The contents of the key file.
 #[derive(Clone, Debug)]
 pub struct Stored {
     /// Key, certificate and root.
     pub material: KeyMaterial,
-    /// For the raft log; made when the node joined, kept when the certificate is renewed.
+    /// The key that encrypts the Raft log. Created at join and kept across certificate renewals.
     pub data_key: DataKey,
 }
 
 /// A key file that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyStoreError {
-    /// It is sealed, and the key is not known.
+    /// The file is encrypted, and the unlock key is missing or wrong.
     #[error("the key file is locked")]
     Locked,
-    /// It was removed under a running node.
-    #[error("{} is gone", .0.display())]
+    /// The file was removed while the node was running.
+    #[error("the key file {} no longer exists", .0.display())]
     Gone(PathBuf),
-    /// The file system refused.
+    /// An I/O error.
     #[error("cannot {what} {}", path.display())]
     Io {
-        /// "read", "write", "remove".
+        /// The operation: "read", "write" or "remove".
         what: &'static str,
-        /// Which file.
+        /// The path of the key file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The file is not as it was written.
+    /// The file is corrupt.
     #[error("{} is damaged: {reason}; restore it, or leave the cluster with --force and join again", path.display())]
     Damaged {
-        /// Which file.
+        /// The path of the key file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the damage.
         reason: String,
     },
 }
 
-/// The directory of the key file, `/var/lib/swarm/certificates`.
+/// Access to the key file in a directory, normally `/var/lib/swarm/certificates`.
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     directory: PathBuf,
-    /// What the file is sealed with. Held while it is read or written; clones share it.
+    /// The unlock key, shared by clones. The mutex is held while the file is read or written.
     lock: Arc<Mutex<Option<UnlockKey>>>,
 }
 
 impl KeyStore {
-    /// A key store in `directory`, which is made when something is saved.
+    /// Creates a key store in `directory`. The directory is created on the first save.
     #[must_use]
     pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self {
@@ -122,24 +122,24 @@ impl KeyStore {
         }
     }
 
-    /// The key file.
+    /// Returns the path of the key file.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         self.directory.join(FILE)
     }
 
-    /// What is stored; `None` when the node is in no cluster.
+    /// Reads the key file. Returns `None` if the node is not in a cluster.
     ///
     /// # Errors
-    /// The file cannot be read, is damaged or is locked; the error names it.
+    /// Fails if the file is unreadable, damaged or locked.
     pub fn load(&self) -> Result<Option<Stored>, KeyStoreError> {
         self.read(self.lock.lock().as_ref())
     }
 
-    /// Opens the file with this key from now on.
+    /// Verifies `key` against the file and uses it from now on.
     ///
     /// # Errors
-    /// [`KeyStoreError::Locked`]: it is another key. Nothing is changed then.
+    /// Fails with [`KeyStoreError::Locked`], and changes nothing, if the key is wrong.
     pub fn unlock(&self, key: UnlockKey) -> Result<(), KeyStoreError> {
         let mut lock = self.lock.lock();
         self.read(Some(&key))?;
@@ -147,16 +147,17 @@ impl KeyStore {
         Ok(())
     }
 
-    /// What the file is sealed with.
+    /// Returns the key that the file is encrypted with, if any.
     #[must_use]
     pub fn unlock_key(&self) -> Option<UnlockKey> {
         self.lock.lock().clone()
     }
 
-    /// Seals the file with another key, or with none. One that is not there yet is sealed when it is saved.
+    /// Re-encrypts the file with `key`, or stores it unencrypted for `None`. If the file does not
+    /// exist yet, the key applies when it is saved.
     ///
     /// # Errors
-    /// It cannot be read or written, and is as it was.
+    /// Fails, leaving the file unchanged, if it cannot be read or written.
     pub fn seal_with(&self, key: Option<UnlockKey>) -> Result<(), KeyStoreError> {
         let mut lock = self.lock.lock();
         if *lock != key
@@ -171,7 +172,7 @@ impl KeyStore {
     /// Replaces key, certificate and root; the data key stays.
     ///
     /// # Errors
-    /// The file cannot be read or written, and is as it was.
+    /// Fails, leaving the file unchanged, if it cannot be read or written.
     pub fn renew(&self, material: KeyMaterial) -> Result<(), KeyStoreError> {
         let lock = self.lock.lock();
         let old = self
@@ -180,10 +181,11 @@ impl KeyStore {
         self.write(&Stored { material, ..old }, lock.as_ref())
     }
 
-    /// Replaces the data key with a new one; whatever the old one encrypted no longer opens with this file.
+    /// Generates a new data key. Data encrypted with the old key can no longer be decrypted with
+    /// this file.
     ///
     /// # Errors
-    /// The file cannot be read or written, and is unchanged.
+    /// Fails, leaving the file unchanged, if it cannot be read or written.
     pub fn rotate_data_key(&self) -> Result<(), KeyStoreError> {
         let lock = self.lock.lock();
         let Some(mut stored) = self.read(lock.as_ref())? else {
@@ -193,10 +195,11 @@ impl KeyStore {
         self.write(&stored, lock.as_ref())
     }
 
-    /// Writes a copy of the file, locked with the same key, to `directory`. Does nothing if there is no file.
+    /// Writes a copy of the file, locked with the same key, to `directory`. Does nothing if there
+    /// is no file.
     ///
     /// # Errors
-    /// The file cannot be read, or the copy cannot be written.
+    /// Fails if the file cannot be read or the copy cannot be written.
     pub fn copy_to(&self, directory: &Path) -> Result<(), KeyStoreError> {
         let lock = self.lock.lock();
         match self.read(lock.as_ref())? {
@@ -237,10 +240,10 @@ impl KeyStore {
             })
     }
 
-    /// Replaces what is stored, atomically and durably; mode 0600.
+    /// Replaces the key file atomically and durably, with mode 0600.
     ///
     /// # Errors
-    /// The file system refused; what was stored before is still there.
+    /// Fails on an I/O error; the previous file is then kept.
     pub fn save(&self, stored: &Stored) -> Result<(), KeyStoreError> {
         self.write(stored, self.lock.lock().as_ref())
     }
@@ -265,7 +268,7 @@ impl KeyStore {
             .mode(0o700)
             .create(&self.directory)
             .map_err(failed)?;
-        // Its own name, and that of its parent if both are new.
+        // Make the directory's entry durable, and its parent's too, since both may be new.
         let above = self.directory.ancestors().skip(1).take(2);
         for directory in above.filter(|above| !above.as_os_str().is_empty()) {
             sync_directory(directory).map_err(failed)?;
@@ -273,10 +276,10 @@ impl KeyStore {
         replace(&path, &text).map_err(failed)
     }
 
-    /// Forgets everything: the node has left its cluster.
+    /// Deletes the key file and drops the unlock key, after the node has left its cluster.
     ///
     /// # Errors
-    /// The file system refused.
+    /// Fails on an I/O error.
     pub fn wipe(&self) -> Result<(), KeyStoreError> {
         *self.lock.lock() = None;
         let path = self.path();
@@ -347,11 +350,11 @@ pub(crate) fn decode(text: &[u8]) -> Result<Stored, IdentityError> {
     let end = text
         .windows(begin.len())
         .rposition(|here| here == begin.as_bytes())
-        .ok_or_else(|| damaged("its end is missing"))?;
+        .ok_or_else(|| damaged("the checksum at its end is missing"))?;
     let (text, sum) = text.split_at(end);
     let sum = pem::parse(sum).map_err(|error| damaged(&error.to_string()))?;
     if sum.contents() != Sha256::digest(text).as_slice() {
-        return Err(damaged("it is not as it was written").into());
+        return Err(damaged("checksum mismatch").into());
     }
     let blocks = pem::parse_many(text).map_err(|error| damaged(&error.to_string()))?;
     let joined = |tag: &str, as_tag: &str| {
@@ -431,19 +434,19 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_is_found_or_does_no_harm() {
+    fn any_flipped_bit_is_detected_or_harmless() {
         let directory = tempfile::tempdir().unwrap();
         let store = KeyStore::new(directory.path());
         let before = stored();
         store.save(&before).unwrap();
         let whole = fs::read(store.path()).unwrap();
         let mut found = 0;
-        for place in 0..whole.len() {
+        for offset in 0..whole.len() {
             let mut damaged = whole.clone();
-            damaged[place] ^= 1 << (place % 8);
+            damaged[offset] ^= 1 << (offset % 8);
             match decode(&damaged) {
                 Err(_) => found += 1,
-                // In the white space around the checksum.
+                // The flipped bit was in the whitespace around the checksum.
                 Ok(after) => {
                     assert_eq!(after.data_key, before.data_key);
                     assert_eq!(after.material.chain_pem, before.material.chain_pem);
@@ -456,14 +459,14 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_not_the_certificate_s_is_found() {
+    fn a_key_that_does_not_match_the_certificate_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         let store = KeyStore::new(directory.path());
         let mut mixed = stored();
         mixed.material.key_pem = stored().material.key_pem;
         store.save(&mixed).unwrap();
         let error = store.load().unwrap_err().to_string();
-        assert!(error.contains("do not fit together"), "{error}");
+        assert!(error.contains("do not match"), "{error}");
     }
 
     proptest! {

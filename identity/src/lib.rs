@@ -1,7 +1,7 @@
-//! Certificates, key files, join tokens, mutual TLS, and who may call what.
+//! Certificates, key files, join tokens, mutual TLS and authorization of gRPC methods.
 //!
-//! Knows the object model only: managers and agents both build on it. The
-//! clock is read for renewal and by rustls for validity; leases have nothing to do with it.
+//! Depends only on the object model; both managers and agents build on it. The wall clock is read
+//! for certificate renewal and validity, and has no effect on leases.
 
 pub mod admission;
 pub mod authorize;
@@ -17,7 +17,7 @@ pub mod identity;
 pub mod join;
 pub mod keystore;
 pub mod net;
-pub mod person;
+pub mod principal;
 mod read_budget;
 pub mod renew;
 pub mod seal;
@@ -31,17 +31,17 @@ mod verify;
 mod testing;
 
 pub use authorize::{
-    Allowed, AuthorizeLayer, Check, Refusal, TABLE, authorize, is_removed, removed,
+    Allowed, AuthorizeLayer, Check, AuthError, TABLE, authorize, is_removed, removed,
 };
 pub use ca::{CaError, NewKey, RootCa, RootDigest};
-pub use caller::{Caller, ConnectionInfo, PeerIdentity, person_of, remote_addr};
+pub use caller::{Caller, ConnectionInfo, PeerIdentity, principal_of, remote_addr};
 pub use cert::{CertError, Leaf, Renewal, Validity};
 pub use docker::{ClientKey, DockerServer, Fingerprint};
 pub use identity::{AddrError, Identity, IdentityError, KeyMaterial, SESSION_CONNECT_MAX};
 pub use join::{JoinError, fetch_root, is_manager, request_certificate, request_with};
 pub use keystore::{KeyStore, KeyStoreError, Stored, UnlockKey};
 pub use net::{Net, Tcp, UNACKNOWLEDGED_MAX};
-pub use person::Person;
+pub use principal::Principal;
 pub use renew::{Granted, RenewError, keep_renewed, renew};
 pub use seal::DataKey;
 pub use server::{Connection, Limits, Listener, LocalListener, grpc_server};

@@ -1,7 +1,7 @@
-//! What connections between hosts are made on: bytes in order, from one address to another.
+//! The transport between hosts: an abstraction over reliable byte streams.
 //!
-//! [`Tcp`] in production; a simulation puts its own network here. Mutual TLS and
-//! everything above it is the same over both. Knows nothing of certificates.
+//! Production uses [`Tcp`]; simulations substitute their own network. Mutual TLS and the layers
+//! above it are the same for both. This module does not handle certificates.
 
 use std::any::Any;
 use std::fmt;
@@ -16,23 +16,23 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
-/// How long what was sent may wait until the other host's kernel has it. Then the connection is broken:
-/// the host is dead, or nothing reaches it. A process that is only slow is not concerned, since its kernel
-/// answers for it. With a heartbeat a second that is within the three seconds after which a node is Down, so
-/// agents of a dead manager are heard elsewhere in time.
+/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged before the connection is closed.
+///
+/// It detects a dead or unreachable host, but not a slow process, whose kernel still acknowledges.
+/// With one heartbeat per second, the agents of a dead manager can reconnect to another manager
+/// within the three seconds after which a node is marked Down.
 pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(2);
 
-/// One connection, either end.
+/// Either end of a connection.
 pub trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + Any {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin + Any> Stream for T {}
 
-/// A connection of any network.
+/// A boxed connection of any [`Net`].
 pub type BoxStream = Box<dyn Stream>;
 
-/// Has the runtime of the caller tell when there is something to read or write, instead of the one
-/// that the connection was made on: there it waits behind whatever that one is busy with. A
-/// connection that is not the machine's own stays as it is.
+/// Re-registers a TCP connection with the current tokio runtime, so that its I/O no longer waits
+/// behind the work of the runtime that created it. Leaves other kinds of streams unchanged.
 pub(crate) fn move_here(stream: &mut BoxStream) -> io::Result<()> {
     let stream: &mut dyn Any = &mut **stream;
     if let Some(tcp) = stream.downcast_mut::<TcpStream>() {
@@ -42,44 +42,44 @@ pub(crate) fn move_here(stream: &mut BoxStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes connections to other hosts, and takes theirs.
+/// A network that opens and accepts connections.
 #[async_trait::async_trait]
 pub trait Net: fmt::Debug + Send + Sync + 'static {
-    /// A connection to `target` (host:port). Nothing is said on it yet.
+    /// Connects to `target` (host:port) without sending anything.
     ///
     /// # Errors
-    /// Nobody listens there, or nobody has answered for as long as this network waits.
+    /// Fails if the connection is refused or times out.
     async fn connect(&self, target: &str) -> io::Result<BoxStream>;
 
     /// Listens at `addr` (ip:port; port 0 for any).
     ///
     /// # Errors
-    /// The address cannot be bound.
+    /// Fails if the address cannot be bound.
     async fn listen(&self, addr: &str) -> io::Result<Box<dyn Acceptor>>;
 }
 
-/// One address that is listened on, until it is dropped.
+/// A listening socket, closed when dropped.
 #[async_trait::async_trait]
 pub trait Acceptor: fmt::Debug + Send + Sync + 'static {
-    /// The address, with the port that was chosen for port 0.
+    /// Returns the bound address, with the actual port if port 0 was requested.
     ///
     /// # Errors
-    /// It cannot be asked for.
+    /// Fails if the address cannot be queried.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
-    /// The next connection, with the address it comes from. Dropping the future loses none.
+    /// Accepts the next connection and returns it with the peer's address. Cancel safe.
     ///
     /// # Errors
-    /// None can be taken now; perhaps later.
+    /// Fails if no connection can be accepted now; a later call may succeed.
     async fn accept(&self) -> io::Result<(BoxStream, SocketAddr)>;
 }
 
-/// The machine's network.
+/// The host's TCP network.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tcp;
 
 impl Tcp {
-    /// To give away.
+    /// Returns this network as a shared trait object.
     #[must_use]
     pub fn shared() -> Arc<dyn Net> {
         Arc::new(Self)
@@ -108,37 +108,37 @@ impl Acceptor for TcpListener {
     async fn accept(&self) -> io::Result<(BoxStream, SocketAddr)> {
         loop {
             let (stream, peer) = Self::accept(self).await?;
-            // When thousands come at once, those that have waited for too long have gone already. What is
-            // spent on them is missing for the next ones, until all have waited for too long.
+            // In a burst of thousands of connections, some clients time out in the accept queue.
+            // Serving those would delay the following clients until they time out too.
             if is_closed(&stream) {
-                tracing::debug!(%peer, "the caller has gone before it was its turn");
+                tracing::debug!(%peer, "the client disconnected before it was accepted");
                 continue;
             }
             match prepare(&stream) {
                 Ok(()) => return Ok((Box::new(stream), peer)),
-                // This one connection is broken; the next need not be.
+                // Only this connection is broken, so keep accepting.
                 Err(error) => tracing::warn!(%peer, %error, "connection refused"),
             }
         }
     }
 }
 
-/// Has a connection send at once, and given up when the other end is silent for [`UNACKNOWLEDGED_MAX`].
+/// Sets `TCP_NODELAY`, and `TCP_USER_TIMEOUT` to [`UNACKNOWLEDGED_MAX`].
 ///
 /// # Errors
-/// It is closed already.
+/// Fails if the connection is already closed.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let patience = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
-    Ok(sockopt::set_tcp_user_timeout(stream, patience)?)
+    let timeout = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
+    Ok(sockopt::set_tcp_user_timeout(stream, timeout)?)
 }
 
-/// Whether the other end has closed the connection.
+/// Returns whether the peer has closed the connection.
 fn is_closed(stream: &TcpStream) -> bool {
     let closed = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let mut asked = [PollFd::new(stream, closed)];
-    let answered = poll(&mut asked, Some(&Timespec::default()));
-    answered.is_ok_and(|count| count > 0) && asked[0].revents().intersects(closed)
+    let mut fds = [PollFd::new(stream, closed)];
+    let ready = poll(&mut fds, Some(&Timespec::default()));
+    ready.is_ok_and(|count| count > 0) && fds[0].revents().intersects(closed)
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_caller_that_has_gone_before_its_turn_costs_nothing() {
+    async fn connections_closed_before_accept_are_skipped() {
         let listener = Tcp.listen("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound").to_string();
         for _ in 0..3 {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_ends_give_up_a_host_that_is_silent() {
+    async fn both_ends_set_the_tcp_user_timeout() {
         let listener = Tcp.listen("127.0.0.1:0").await.expect("a free port");
         let addr = listener.local_addr().expect("bound").to_string();
         let near = Tcp.connect(&addr).await.expect("it listens");
@@ -166,8 +166,8 @@ mod tests {
         for end in [near, far] {
             let end: Box<dyn Any> = end;
             let tcp = end.downcast::<TcpStream>().expect("the machine's own");
-            let patience = sockopt::tcp_user_timeout(&*tcp).expect("a TCP socket");
-            assert_eq!(u128::from(patience), UNACKNOWLEDGED_MAX.as_millis());
+            let timeout = sockopt::tcp_user_timeout(&*tcp).expect("a TCP socket");
+            assert_eq!(u128::from(timeout), UNACKNOWLEDGED_MAX.as_millis());
         }
     }
 }

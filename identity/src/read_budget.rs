@@ -1,7 +1,8 @@
 //! Bounds the data that is buffered for a client without a certificate.
 //!
-//! Reading pauses when the budget is used up while a request body is open, and resumes when all bodies are dropped. A
-//! request that is too large is thus answered with its error and then discarded, and the connection stays usable.
+//! Reading pauses when the budget is used up while a request body is open, and resumes when all
+//! bodies are dropped. A request that is too large is thus answered with its error and then
+//! discarded, and the connection stays usable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +10,7 @@ use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
 
-/// Bytes that are read while a request body is open: twice the largest request to the CA.
+/// Maximum bytes read while a request body is open: twice the largest request to the CA.
 const BYTES_MAX: usize = 128 << 10;
 
 /// The request bodies of one connection that a handler still holds.
@@ -37,7 +38,7 @@ impl Drop for OpenBody {
     }
 }
 
-/// The reading side of one connection.
+/// The read budget of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBudget {
     pub bodies: Arc<OpenBodies>,
@@ -51,12 +52,13 @@ impl ReadBudget {
         self.received += bytes;
     }
 
-    /// Is ready when more may be read.
+    /// Returns `Ready` when more data may be read.
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.received <= BYTES_MAX {
             return Poll::Ready(());
         }
-        // The server opens the bodies of the requests that it has just read only when reading yields.
+        // The server opens the bodies of the requests that it has just read only when reading
+        // yields.
         if !std::mem::replace(&mut self.has_yielded, true) {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -1,4 +1,5 @@
-//! Keeping the certificate alive: one loop that asks a manager for the next one in time.
+//! Renews this node's certificate in a loop, before it expires and whenever the role or root
+//! changes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -15,17 +16,18 @@ use crate::keystore::KeyStore;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// With a certificate that has expired: the node is cut off, and somebody waits for it.
+/// Maximum retry delay once the certificate has expired. Short, because the node is disconnected
+/// from the cluster until it renews.
 const RETRY_EXPIRED_MAX: Duration = Duration::from_secs(5);
 
-/// What the cluster says of a node's role, as managers tell its agent.
+/// The role and roots that the cluster assigns to this node, as sent to its agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Granted {
     /// The role.
     pub role: NodeRole,
-    /// The log index at which it last changed. An older certificate does not count for it.
+    /// The log index of the last role change. Certificates issued earlier must be renewed.
     pub since: u64,
-    /// Digests of the root that issues certificates, and of the one to trust; `None` = not told yet.
+    /// Digests of the issuing root and of the trusted root; `None` until a manager has sent them.
     pub roots: Option<[String; 2]>,
 }
 
@@ -39,13 +41,13 @@ impl Granted {
     }
 }
 
-/// Renews the certificate at a random point between half and four fifths of its
-/// life, and at once whenever it is not for the role that this node has, or from
-/// before the node had it, or of another root.
-/// A new certificate is saved, then taken into use;
-/// nothing restarts. Ends when cancelled.
+/// Keeps the certificate renewed until cancelled.
 ///
-/// `managers` are the addresses (host:port) to ask, in any order.
+/// Renews at a random point between 50% and 80% of the validity period, and at once if the
+/// certificate has the wrong role, predates the last role change, or has an outdated root. A new
+/// certificate is saved and then installed, without a restart.
+///
+/// `managers` holds the managers' addresses (host:port) in any order.
 pub async fn keep_renewed(
     identity: Arc<Identity>,
     store: KeyStore,
@@ -71,11 +73,11 @@ pub async fn keep_renewed(
                 renewed = renew(&identity, &store, &addrs) => renewed,
             };
             match renewed {
-                // Asked a manager that has not seen the change of role yet.
+                // The issuing manager has not applied the role change yet.
                 Ok(()) if !wanted.is_certified(&identity) => {}
                 Ok(()) if identity.renewal(SystemTime::now()) == Renewal::Due => tracing::warn!(
                     expires = ?identity.validity().not_after,
-                    "the certificate just issued is to be renewed again already: \
+                    "the new certificate is already due for renewal: \
                      this machine's clock or the manager's is wrong"
                 ),
                 Ok(()) => {
@@ -107,33 +109,33 @@ pub async fn keep_renewed(
     }
 }
 
-/// Why a certificate was not renewed.
+/// An error in renewing the certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
-    /// There is nobody to ask.
+    /// No manager address is known.
     #[error("no manager is known")]
     NoManager,
-    /// Nobody gave one; the last refusal.
-    #[error("no manager issued one")]
+    /// No manager issued a certificate. Holds the last error.
+    #[error("no manager issued a certificate")]
     Refused(#[source] JoinError),
-    /// It could not be saved.
+    /// The new certificate could not be saved.
     #[error(transparent)]
     Save(#[from] crate::KeyStoreError),
-    /// It could not be taken into use.
+    /// The new certificate could not be installed.
     #[error(transparent)]
     Use(#[from] crate::IdentityError),
-    /// Its issuer knows less than that of the present one.
-    #[error("manager {0} is of an earlier epoch of the cluster")]
+    /// The issuer's state is older than the state that the current certificate was issued from.
+    #[error("manager {0} belongs to an earlier epoch of the cluster")]
     Outdated(String),
-    /// Its issuer is in an epoch that this node does not follow.
+    /// The issuer is in an epoch that this node does not trust.
     #[error(transparent)]
     Distrusted(#[from] Distrust),
 }
 
-/// Renews now: asks one manager after the other, saves the certificate and takes it into use.
+/// Renews the certificate now: tries each manager in turn, then saves and installs the result.
 ///
 /// # Errors
-/// No manager issued one, or it could not be saved. The present one stays in use.
+/// Fails if no manager issues a certificate or it cannot be saved. The current one stays in use.
 pub async fn renew(
     identity: &Arc<Identity>,
     store: &KeyStore,
@@ -154,7 +156,7 @@ pub async fn renew(
             refused = RenewError::Outdated(addr.clone());
             continue;
         }
-        // The certificate decides this node's role and root.
+        // Verify the issuer first, because the certificate sets this node's role and root.
         if trust::may_be_later_epoch(present, issued)
             && let Err(distrust) = trust::verify(identity, addr).await
         {

@@ -1,8 +1,7 @@
 //! Encryption at rest: every record and snapshot is sealed with the data key.
 //!
-//! XChaCha20-Poly1305 with a random nonce; the associated data names the place
-//! (file and key), so that a record that is damaged, or was moved, does not
-//! open. Pure but for the random numbers.
+//! Uses XChaCha20-Poly1305 with a random nonce. The associated data names the record's location
+//! (file and key), so a damaged or moved record fails to decrypt. Pure except for the random nonce.
 
 use std::fmt;
 
@@ -12,12 +11,12 @@ use chacha20::hchacha;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use zeroize::Zeroizing;
 
-/// Format of a sealed record: this byte, nonce, ciphertext with tag.
+/// Format version. A sealed record is this byte, the nonce, and the ciphertext with its tag.
 const VERSION: u8 = 1;
 const NONCE: usize = 24;
 const TAG: usize = 16;
 
-/// Bytes by which a sealed record is longer than what is in it.
+/// Bytes that sealing adds to the plaintext.
 pub const OVERHEAD: usize = 1 + NONCE + TAG;
 
 /// The key that the raft log and its snapshots are encrypted with on disk.
@@ -25,19 +24,19 @@ pub const OVERHEAD: usize = 1 + NONCE + TAG;
 pub struct DataKey(Zeroizing<[u8; 32]>);
 
 impl DataKey {
-    /// A new one.
+    /// Generates a random key.
     #[must_use]
     pub fn random() -> Self {
         Self(Zeroizing::new(rand::random()))
     }
 
-    /// From its bytes.
+    /// Creates a key from its bytes.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(Zeroizing::new(bytes))
     }
 
-    /// Its bytes: a secret.
+    /// Returns the secret key bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -50,27 +49,27 @@ impl fmt::Debug for DataKey {
     }
 }
 
-/// Why a sealed record does not open.
+/// An error in decrypting a sealed record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// A later build has written it, in this format.
-    #[error("record format {0} is newer than this build knows; upgrade this manager")]
+    /// The record has this format version, which only a newer build can read.
+    #[error("record format {0} is newer than this build supports; upgrade this manager")]
     Newer(u8),
-    /// It is not as it was written, or not where.
+    /// Authentication failed: the record is damaged, was moved, or has another key.
     #[error("damaged, or written with another data key")]
     Damaged,
 }
 
-/// Seals and opens with one key.
+/// Encrypts and decrypts records with one key.
 ///
-/// ring has no XChaCha: its key and nonce are derived here as the construction
-/// says, and ring does the work. In a debug build that is many times faster than
-/// a cipher compiled with it.
+/// ring has no XChaCha, so the subkey and nonce are derived here as XChaCha specifies and passed to
+/// ring's ChaCha20-Poly1305. In a debug build, ring is many times faster than an unoptimised
+/// pure-Rust cipher.
 #[derive(Clone, Debug)]
 pub struct Sealer(DataKey);
 
 impl Sealer {
-    /// With the key of a node.
+    /// Creates a sealer for `key`.
     #[must_use]
     pub fn new(key: &DataKey) -> Self {
         Self(key.clone())
@@ -85,16 +84,16 @@ impl Sealer {
         (LessSafeKey::new(key), Nonce::assume_unique_for_key(short))
     }
 
-    /// A record that opens only with the same `place`.
+    /// Encrypts `plain`. The record can be opened only with the same associated data `aad`.
     #[must_use]
-    pub fn seal(&self, place: &[u8], plain: &[u8]) -> Vec<u8> {
+    pub fn seal(&self, aad: &[u8], plain: &[u8]) -> Vec<u8> {
         let mut record = Vec::with_capacity(OVERHEAD + plain.len());
-        self.seal_to(place, plain, &mut record);
+        self.seal_to(aad, plain, &mut record);
         record
     }
 
-    /// Appends the sealed record.
-    pub fn seal_to(&self, place: &[u8], plain: &[u8], record: &mut Vec<u8>) {
+    /// Like [`Sealer::seal`], but appends the result to `record`.
+    pub fn seal_to(&self, aad: &[u8], plain: &[u8], record: &mut Vec<u8>) {
         let nonce: [u8; NONCE] = rand::random();
         let (key, short) = self.cipher(&nonce);
         record.push(VERSION);
@@ -102,16 +101,16 @@ impl Sealer {
         let begin = record.len();
         record.extend_from_slice(plain);
         let tag = key
-            .seal_in_place_separate_tag(short, Aad::from(place), &mut record[begin..])
+            .seal_in_place_separate_tag(short, Aad::from(aad), &mut record[begin..])
             .expect("fails only above 256 GiB, and nothing here is that large");
         record.extend_from_slice(tag.as_ref());
     }
 
-    /// What is in a record.
+    /// Decrypts a record.
     ///
     /// # Errors
-    /// It is damaged, from elsewhere, or too new.
-    pub fn open(&self, place: &[u8], record: &[u8]) -> Result<Vec<u8>, OpenError> {
+    /// Fails if the record is damaged, was sealed with another key or `aad`, or has a newer format.
+    pub fn open(&self, aad: &[u8], record: &[u8]) -> Result<Vec<u8>, OpenError> {
         match record.first() {
             None => return Err(OpenError::Damaged),
             Some(&VERSION) => {}
@@ -124,7 +123,7 @@ impl Sealer {
         let (key, short) = self.cipher(nonce);
         let mut plain = sealed.to_vec();
         let length = key
-            .open_in_place(short, Aad::from(place), &mut plain)
+            .open_in_place(short, Aad::from(aad), &mut plain)
             .map_err(|_| OpenError::Damaged)?
             .len();
         plain.truncate(length);
@@ -152,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_opens_only_unchanged_in_its_place_and_with_its_key() {
+    fn a_record_opens_only_unmodified_and_with_its_key_and_associated_data() {
         let sealer = Sealer::new(&DataKey::random());
         let record = sealer.seal(b"here", b"text");
         assert_eq!(record.len(), OVERHEAD + 4);
@@ -160,9 +159,9 @@ mod tests {
         assert_eq!(sealer.open(b"there", &record), Err(OpenError::Damaged));
         let other = Sealer::new(&DataKey::random());
         assert_eq!(other.open(b"here", &record), Err(OpenError::Damaged));
-        for place in 1..record.len() {
+        for offset in 1..record.len() {
             let mut damaged = record.clone();
-            damaged[place] ^= 1;
+            damaged[offset] ^= 1;
             assert_eq!(sealer.open(b"here", &damaged), Err(OpenError::Damaged));
         }
         for length in 0..record.len() {

@@ -1,8 +1,8 @@
-//! Accepting connections: over mutual TLS, and on the local socket.
+//! Listeners for mutual TLS and for the local unix socket.
 //!
-//! A listener is turned into a stream for tonic's `serve_with_incoming`; the
-//! stream owns its handshakes, and dropping it drops them. A handshake never
-//! holds up the next one, and has a time limit; [`crate::admission`] bounds how many are open.
+//! A listener becomes a stream for tonic's `serve_with_incoming`. The stream owns the pending
+//! handshakes, and dropping it cancels them. Handshakes run concurrently and have a timeout;
+//! [`crate::admission`] limits their number.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,22 +34,23 @@ use crate::caller::{Caller, ConnectionInfo, PeerIdentity, Slot};
 use crate::cert::Leaf;
 use crate::identity::{Identity, URGENT};
 use crate::net::{Acceptor, BoxStream, move_here};
-use crate::person::Person;
+use crate::principal::Principal;
 use crate::read_budget::ReadBudget;
 use crate::until_sent::{Response, guard_body};
 
-/// Wait after a failed accept (out of file descriptors): it would fail again at once.
+/// Delay after a failed accept (out of file descriptors), which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Bounds of a TLS listener.
+/// The limits of a TLS listener.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// From the connection to the end of the TLS handshake.
+    /// Time allowed from accepting a connection to the end of its TLS handshake.
     pub handshake_timeout: Duration,
-    /// Connections that are in their handshake or have no client certificate; beyond that the oldest is closed.
+    /// Maximum connections that are in their handshake or have no client certificate. Beyond that,
+    /// the oldest is closed.
     pub unauthenticated: usize,
-    /// Connections at once with the certificates of one node; more are refused. A node has one to a manager, and one for
-    /// each connection to its API; a manager some to each other one.
+    /// Maximum concurrent connections per node; more are refused. A node has one connection to a
+    /// manager, plus one per relayed API connection. A manager has several to each other manager.
     pub per_node: usize,
 }
 
@@ -63,11 +64,11 @@ impl Default for Limits {
     }
 }
 
-/// A connection on which a caller says nothing for so long is probed,
+/// Idle time before the server sends an HTTP/2 keep-alive ping.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// and closed when there is no answer for so long. Only what it holds here is at stake: who is alive is told by
-/// heartbeats, and a dead host by the kernel. A server that is busy for seconds sees the answers late, and must
-/// not take that for their absence.
+/// Time to wait for the reply to a ping before closing the connection. This only frees resources:
+/// heartbeats track liveness, and the kernel detects dead hosts. It is long because a server that
+/// is busy for seconds sees replies late.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Request = http::Request<tonic::body::Body>;
@@ -77,7 +78,7 @@ type GuardBodies = MapResponseLayer<fn(Response) -> Response>;
 /// Counts the requests of clients without a certificate: each one holds memory until it ends.
 fn count_request(request: Request) -> Request {
     let info = request.extensions().get::<ConnectionInfo>();
-    let Some(Slot::Anonymous(ticket, bodies)) = info.and_then(|info| info._place.as_ref()) else {
+    let Some(Slot::Anonymous(ticket, bodies)) = info.and_then(|info| info._slot.as_ref()) else {
         return request;
     };
     if let Some(ticket) = ticket.upgrade() {
@@ -91,8 +92,8 @@ fn count_request(request: Request) -> Request {
     request.map(|body| tonic::body::Body::new(body.map_frame(hold)))
 }
 
-/// A gRPC server with the bounds that all of ours have: probes of silent
-/// connections, header size, streams per connection. Honours [`crate::UntilSent`].
+/// Creates a gRPC server with the standard limits: keep-alive pings, header size and streams per
+/// connection. Supports [`crate::UntilSent`].
 #[must_use]
 pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>> {
     Server::builder()
@@ -106,7 +107,7 @@ pub fn grpc_server() -> Server<Stack<GuardBodies, Stack<CountRequests, NoLayer>>
         .layer(GuardBodies::new(guard_body))
 }
 
-/// Accepts mutual TLS.
+/// A listener for mutual TLS.
 #[derive(Debug)]
 pub struct Listener {
     acceptor: Box<dyn Acceptor>,
@@ -118,7 +119,7 @@ impl Listener {
     /// Listens on `addr` of the identity's network.
     ///
     /// # Errors
-    /// The address cannot be bound.
+    /// Fails if the address cannot be bound.
     pub async fn bind(addr: &str, identity: Arc<Identity>) -> io::Result<Self> {
         let acceptor = identity.net().listen(addr).await.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot listen on {addr}: {error}"))
@@ -130,29 +131,29 @@ impl Listener {
         })
     }
 
-    /// With other bounds than the default ones.
+    /// Replaces the default limits.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// The address it listens on (with the port that was chosen for port 0).
+    /// Returns the bound address, with the actual port if port 0 was requested.
     ///
     /// # Errors
-    /// The network does not say.
+    /// Fails if the address cannot be queried.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.acceptor.local_addr()
     }
 
-    /// Connections whose handshake is done. Never ends by itself; refused
-    /// ones are logged with the peer's address and the reason.
+    /// Returns an endless stream of connections that have completed their handshake. Refused
+    /// connections are logged with the peer's address and the reason.
     pub fn incoming(self) -> impl Stream<Item = io::Result<Connection>> + Send + 'static {
         self.accepting(None)
     }
 
-    /// The same without those that managers have made for what must not wait behind other work;
-    /// these go to `urgent`, to be served elsewhere.
+    /// Like [`Listener::incoming`], but sends the managers' urgent connections to `urgent`, so that
+    /// another runtime can serve them without queueing behind other work.
     pub fn incoming_with_urgent(
         self,
         urgent: mpsc::Sender<Connection>,
@@ -194,7 +195,7 @@ impl Accepting {
                     Ok(Some(connection)) => match &self.urgent {
                         Some(urgent) if connection.is_urgent() => {
                             if urgent.try_send(connection).is_err() {
-                                tracing::warn!("connection refused: nobody takes urgent ones");
+                                tracing::warn!("connection refused: the queue of urgent connections is full or closed");
                             }
                         }
                         _ => return connection,
@@ -210,7 +211,7 @@ impl Accepting {
     }
 
     fn start(&mut self, stream: BoxStream, peer: SocketAddr, ticket: Ticket) {
-        // Asked for each connection: certificate and roots may have been replaced.
+        // Fetched for each connection, because the certificate and roots may have been replaced.
         let config = self.listener.identity.server_config();
         let identity = Arc::clone(&self.listener.identity);
         let nodes = self.nodes.clone();
@@ -229,7 +230,8 @@ impl Accepting {
     }
 }
 
-/// Identifies the peer of a finished handshake, and moves a node's connection from the pool to its quota.
+/// Identifies the peer of a finished handshake, and moves a node's connection from the pool to its
+/// quota.
 fn admit(
     stream: TlsStream<BoxStream>,
     peer: SocketAddr,
@@ -280,16 +282,16 @@ fn admit(
     Ok(Connection {
         stream: Either::Tls(Box::new(stream)),
         info: ConnectionInfo {
-            person: None,
+            principal: None,
             caller,
             remote_addr: Some(peer),
-            _place: Some(slot),
+            _slot: Some(slot),
         },
         anonymous,
     })
 }
 
-/// Accepts on a unix socket, for root on this machine.
+/// A listener on a unix socket, for the local root user.
 #[derive(Debug)]
 pub struct LocalListener {
     unix: UnixListener,
@@ -297,10 +299,10 @@ pub struct LocalListener {
 }
 
 impl LocalListener {
-    /// Listens at `path` with mode 0660. A socket that nobody listens on any more is replaced.
+    /// Listens at `path` with mode 0660. Replaces a stale socket file.
     ///
     /// # Errors
-    /// Somebody listens there, or the socket cannot be made.
+    /// Fails if another process is listening at `path` or the socket cannot be created.
     pub async fn bind(path: &Path) -> io::Result<Self> {
         let named = |error: io::Error| {
             io::Error::new(
@@ -317,7 +319,7 @@ impl LocalListener {
         if let Some(directory) = path.parent() {
             std::fs::create_dir_all(directory).map_err(named)?;
         }
-        // Made under another name, so that it has its mode before anybody can find it.
+        // Bind under a temporary name, so that the mode is set before clients can find the socket.
         let mut making = path.as_os_str().to_owned();
         making.push(format!(".{}", std::process::id()));
         let making = PathBuf::from(making);
@@ -338,20 +340,20 @@ impl LocalListener {
         })
     }
 
-    /// Where it listens.
+    /// Returns the path of the socket.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Connections. Never ends by itself.
+    /// Returns an endless stream of connections.
     pub fn incoming(self) -> impl Stream<Item = io::Result<Connection>> + Send + 'static {
         stream::unfold(self.unix, |unix| async move {
             loop {
                 match unix.accept().await {
                     Ok((stream, _)) => {
                         let connection = Connection {
-                            info: ConnectionInfo::local(Arc::new(Person::at(&stream))),
+                            info: ConnectionInfo::local(Arc::new(Principal::at(&stream))),
                             stream: Either::Unix(stream),
                             anonymous: None,
                         };
@@ -375,7 +377,7 @@ pub struct Connection {
     anonymous: Option<Anonymous>,
 }
 
-/// The bounds of a TLS connection without a client certificate.
+/// The limits applied to a TLS connection without a client certificate.
 #[derive(Debug)]
 struct Anonymous {
     ticket: Arc<Ticket>,
@@ -390,7 +392,7 @@ enum Either {
 }
 
 impl Connection {
-    /// Who is at the other end, and where.
+    /// Returns the client's identity and address.
     #[must_use]
     pub fn info(&self) -> &ConnectionInfo {
         &self.info
@@ -407,7 +409,7 @@ impl Connection {
         }
     }
 
-    /// A manager has made it for what must not wait behind other work.
+    /// Returns whether a manager opened this connection as urgent.
     fn is_urgent(&self) -> bool {
         let Either::Tls(stream) = &self.stream else {
             return false;
@@ -417,15 +419,15 @@ impl Connection {
             && stream.get_ref().1.alpn_protocol() == Some(URGENT)
     }
 
-    /// Ends when a peer on this machine has closed both directions: it does not only have nothing more to say, it has gone.
-    /// `None` for peers elsewhere, of whom nothing tells the two apart.
+    /// Returns a future that resolves when a unix socket peer has fully closed the connection, as
+    /// opposed to a half-close. Returns `None` for TCP, where the two cannot be distinguished.
     #[must_use]
     pub fn hung_up(&self) -> Option<impl Future<Output = ()> + Send + 'static> {
         let Either::Unix(stream) = &self.stream else {
             return None;
         };
         let same = stream.as_fd().try_clone_to_owned().ok()?;
-        // Bytes that come and go wake nobody who waits for this.
+        // Ordinary reads and writes do not wake a waiter with `PRIORITY` interest.
         // SAFETY: the `AsyncFd` owns this descriptor, and nothing changes or closes it before.
         let same = unsafe { AsyncFd::register_with_interest(same, Interest::PRIORITY) }.ok()?;
         Some(async move {
@@ -433,10 +435,10 @@ impl Connection {
         })
     }
 
-    /// Has the runtime of the caller wait for it from now on.
+    /// Re-registers the connection with the current tokio runtime.
     ///
     /// # Errors
-    /// That runtime has no room for it.
+    /// Fails if the socket cannot be duplicated or registered.
     pub fn move_here(mut self) -> io::Result<Self> {
         if let Either::Tls(stream) = &mut self.stream {
             move_here(stream.get_mut().0)?;

@@ -1,4 +1,4 @@
-//! What the tests of this crate share.
+//! Helpers for this crate's tests.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,12 +7,12 @@ use zeroize::Zeroizing;
 
 use crate::{KeyMaterial, NewKey, PeerIdentity, RootCa};
 
-/// Key and certificate of a node of cluster "c1", valid for a day.
+/// Returns key material for a node of cluster "c1", valid for a day.
 pub fn material(root: &RootCa, node: &str, role: NodeRole) -> KeyMaterial {
     material_at(root, node, role, SystemTime::now())
 }
 
-/// The same, issued by a clock that shows `at`.
+/// Like [`material`], but issued at time `at`.
 pub fn material_at(root: &RootCa, node: &str, role: NodeRole, at: SystemTime) -> KeyMaterial {
     let key = NewKey::generate().unwrap();
     let subject = PeerIdentity {

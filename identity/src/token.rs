@@ -12,7 +12,7 @@ use swarm_proto::v1::{JoinTokens, NodeRole};
 use crate::ca::RootDigest;
 
 const PREFIX: &str = "SWMTKN-1-";
-/// Characters of the root's digest in a token.
+/// Length of the root digest in a token, in characters.
 const DIGEST_LEN: usize = 50;
 
 /// A well-formed join token.
@@ -21,15 +21,15 @@ pub struct JoinToken {
     text: String,
 }
 
-/// Text that is no join token.
+/// An error in parsing a join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Another word, or another version.
+    /// The prefix or the version is wrong.
     #[error("invalid join token: it must start with \"SWMTKN-1-\"")]
     Prefix,
-    /// Not two parts of the right length.
+    /// The token does not have two parts of the right length.
     #[error(
-        "invalid join token: after \"SWMTKN-1-\" come 50 characters, a dash and 25 characters; was it cut off?"
+        "invalid join token: expected 50 characters, a dash and 25 characters after \"SWMTKN-1-\"; was it cut off?"
     )]
     Shape,
     /// A character that is not a lower-case letter or a digit.
@@ -38,7 +38,7 @@ pub enum TokenError {
 }
 
 impl JoinToken {
-    /// A token with a new secret for the cluster of `root`.
+    /// Generates a token with a random secret for the cluster of `root`.
     #[must_use]
     pub fn generate(root: &RootDigest) -> Self {
         Self {
@@ -46,35 +46,35 @@ impl JoinToken {
         }
     }
 
-    /// The token as people pass it around.
+    /// Returns the full token, including its secret.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether the token belongs to the cluster of this root.
+    /// Returns whether the token belongs to the cluster of `root`.
     #[must_use]
     pub fn matches_root(&self, root: &RootDigest) -> bool {
         self.digest() == root.base36()
     }
 
-    /// The root's digest as written in the token (base 36).
+    /// Returns the root digest in the token, in base 36.
     #[must_use]
     pub fn digest(&self) -> &str {
         &self.text[PREFIX.len()..PREFIX.len() + DIGEST_LEN]
     }
 }
 
-/// Whether two tokens are the same, in a time that does not tell where they differ.
+/// Compares two tokens in constant time. An empty token matches nothing.
 #[must_use]
 pub fn same_token(a: &str, b: &str) -> bool {
     !a.is_empty() && bool::from(a.as_bytes().ct_eq(b.as_bytes()))
 }
 
-/// The role in which the holder of this token may join; `None` if it is not a token of this cluster.
+/// Returns the role that the token grants, or `None` if it is not a token of this cluster.
 #[must_use]
 pub fn role_of(token: &str, tokens: &JoinTokens) -> Option<NodeRole> {
-    // Both are compared, always: the time tells nothing.
+    // Always compare with both tokens, so that timing reveals nothing.
     let worker = same_token(token, &tokens.worker);
     let manager = same_token(token, &tokens.manager);
     match (worker, manager) {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_token_is_said() {
+    fn each_kind_of_invalid_token_has_its_own_error() {
         let good = JoinToken::generate(&digest()).as_str().to_owned();
         assert_eq!("x".parse::<JoinToken>().unwrap_err(), TokenError::Prefix);
         assert_eq!(

@@ -1,7 +1,8 @@
-//! A connection inside a call: bytes both ways, in chunks of a stream each.
+//! A byte stream tunnelled through a bidirectional gRPC call.
 //!
-//! The call has a connection of its own, so HTTP/2's flow control holds up whoever sends more than the other end reads,
-//! and nobody else. Starts a loop for each that was written to its end, until the other end has gone.
+//! Each call has its own connection, so HTTP/2 flow control slows down only the sender whose peer
+//! is not reading. Dropping a tunnel after its shutdown starts a loop that drains the inbound
+//! stream until the peer disconnects.
 
 use std::fmt;
 use std::io;
@@ -17,24 +18,24 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::sync::{CancellationToken, PollSender, WaitForCancellationFutureOwned};
 use tonic::Status;
 
-/// Largest piece that is sent at once.
+/// Maximum size of a chunk in bytes.
 const CHUNK_MAX: usize = 64 << 10;
-/// Chunks that may wait for the network.
+/// Capacity of the outbound queue in chunks.
 pub const CHUNKS: usize = 4;
 
-/// What the other end may still send to one that has gone, until the connection breaks.
+/// Maximum bytes discarded after this end is dropped, before the connection is aborted.
 const UNREAD_MAX: usize = 4 << 20;
 
-/// One end of it. Dropped without a shutdown, it is a broken connection for the other end.
+/// One end of a tunnel. If it is dropped without a shutdown, the peer sees a broken connection.
 pub struct Tunnel {
     inbound: BoxStream<'static, Result<RelayChunk, Status>>,
-    /// Read, but not asked for yet.
+    /// Bytes that were received but not yet read.
     rest: Bytes,
     read_all: bool,
     outbound: PollSender<RelayChunk>,
     written_all: bool,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
-    place: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl fmt::Debug for Tunnel {
@@ -44,7 +45,8 @@ impl fmt::Debug for Tunnel {
 }
 
 impl Tunnel {
-    /// Over the two streams of a call. It breaks when `end` is cancelled. `outbound` has room for [`CHUNKS`].
+    /// Creates a tunnel over the two streams of a call. Cancelling `end` breaks the tunnel.
+    /// `outbound` should have a capacity of [`CHUNKS`].
     pub fn new(
         inbound: impl Stream<Item = Result<RelayChunk, Status>> + Send + 'static,
         outbound: mpsc::Sender<RelayChunk>,
@@ -57,14 +59,14 @@ impl Tunnel {
             outbound: PollSender::new(outbound),
             written_all: false,
             ended: Box::pin(end.cancelled_owned()),
-            place: None,
+            permit: None,
         }
     }
 
-    /// Keeps the place until the connection is gone.
+    /// Holds `permit` until the connection is closed.
     #[must_use]
-    pub fn with_place(mut self, place: OwnedSemaphorePermit) -> Self {
-        self.place = Some(place);
+    pub fn with_permit(mut self, permit: OwnedSemaphorePermit) -> Self {
+        self.permit = Some(permit);
         self
     }
 
@@ -72,17 +74,17 @@ impl Tunnel {
         if self.ended.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(broken(STOPPED)));
         }
-        self.outbound.poll_reserve(cx).map_err(|_| unheard())
+        self.outbound.poll_reserve(cx).map_err(|_| peer_closed())
     }
 
-    /// After there was room.
+    /// Sends a chunk. `poll_room` must have succeeded first.
     fn send(&mut self, chunk: RelayChunk) -> io::Result<()> {
-        self.outbound.send_item(chunk).map_err(|_| unheard())
+        self.outbound.send_item(chunk).map_err(|_| peer_closed())
     }
 }
 
-/// The call ends when nobody reads its answer, and what was written may still be on its way. So that is read, to no use,
-/// until the other end has had everything and goes.
+/// Dropping the inbound stream would cancel the call while written data may still be in flight. The
+/// stream is therefore drained until the peer has received everything and disconnects.
 impl Drop for Tunnel {
     fn drop(&mut self) {
         let Ok(runtime) = Handle::try_current() else {
@@ -94,10 +96,10 @@ impl Drop for Tunnel {
         let mut inbound = std::mem::replace(&mut self.inbound, stream::empty().boxed());
         let stopped = CancellationToken::new().cancelled_owned();
         let stopped = std::mem::replace(&mut self.ended, Box::pin(stopped));
-        let place = self.place.take();
+        let permit = self.permit.take();
         runtime.spawn(async move {
             let mut left = UNREAD_MAX;
-            let passing = async {
+            let draining = async {
                 while let Some(Ok(chunk)) = inbound.next().await {
                     left = left.saturating_sub(chunk.data.len());
                     if left == 0 {
@@ -106,18 +108,18 @@ impl Drop for Tunnel {
                 }
             };
             tokio::select! {
-                () = passing => {}
+                () = draining => {}
                 () = stopped => {}
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-const STOPPED: &str = "this end of the connection has stopped";
-const GONE: &str = "the other end of the connection has gone";
+const STOPPED: &str = "the connection was closed locally";
+const GONE: &str = "the connection was closed by the peer";
 
-fn unheard() -> io::Error {
+fn peer_closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, GONE)
 }
 
@@ -175,7 +177,7 @@ impl AsyncWrite for Tunnel {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // What is sent is on its way.
+        // Written chunks are already queued for sending.
         Poll::Ready(Ok(()))
     }
 
@@ -184,7 +186,7 @@ impl AsyncWrite for Tunnel {
         if this.written_all {
             return Poll::Ready(Ok(()));
         }
-        // If nobody is left to hear it, nobody is left who would want to know.
+        // Errors are ignored: a peer that has disconnected needs no EOF.
         if ready!(this.poll_room(cx)).is_ok() {
             let last = RelayChunk {
                 last: true,
@@ -223,9 +225,9 @@ mod tests {
         let writing = async {
             near.write_all(&sent).await.unwrap();
             near.shutdown().await.unwrap();
-            let mut answer = String::new();
-            near.read_to_string(&mut answer).await.unwrap();
-            answer
+            let mut response = String::new();
+            near.read_to_string(&mut response).await.unwrap();
+            response
         };
         let reading = async {
             let mut read = Vec::new();
@@ -234,13 +236,13 @@ mod tests {
             far.shutdown().await.unwrap();
             read
         };
-        let (answer, read) = tokio::join!(writing, reading);
-        assert_eq!(answer, "thanks");
+        let (response, read) = tokio::join!(writing, reading);
+        assert_eq!(response, "thanks");
         assert!(read == sent);
     }
 
     #[tokio::test]
-    async fn an_end_that_vanishes_is_no_end_of_what_was_said() {
+    async fn a_dropped_tunnel_is_an_error_rather_than_eof() {
         let (mut near, far, _end) = pair();
         drop(far);
         assert!(near.read_u8().await.is_err());
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_read_is_sent_so_much_only() {
+    async fn writes_block_when_the_peer_does_not_read() {
         let (mut near, far, _end) = pair();
         let piece = vec![0; CHUNK_MAX];
         let mut sent = 0;

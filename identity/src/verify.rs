@@ -1,8 +1,8 @@
-//! Verifying the other side by a clock that may be wrong.
+//! Certificate verifiers that tolerate a wrong clock.
 //!
-//! As webpki does, but a certificate from the future is taken: our own root has signed it, so it is this
-//! machine's clock that is behind, or its issuer's that was ahead, and a refusal would only cut the node off. One
-//! that has expired is refused. Reads no clock itself.
+//! They verify like webpki, but accept a certificate that is not valid yet. The cluster's root has
+//! signed it, so either the local clock is behind or the issuer's was ahead, and rejecting it would
+//! only disconnect the node. Expired certificates are rejected. Reads no clock itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(crate) fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// For callers, who may also have no certificate.
+/// Returns the verifier for clients, which may also connect without a certificate.
 pub(crate) fn callers(
     roots: RootCertStore,
 ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
@@ -31,7 +31,7 @@ pub(crate) fn callers(
     Ok(Arc::new(Callers(strict)))
 }
 
-/// For managers that are called.
+/// Returns the verifier for the server certificates of managers.
 pub(crate) fn managers(
     roots: RootCertStore,
 ) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
@@ -40,7 +40,7 @@ pub(crate) fn managers(
     Ok(Arc::new(Managers(strict)))
 }
 
-/// Verifies at `now`, or when the certificate begins if that is later.
+/// Verifies at `now`, or at the certificate's notBefore if that is later.
 fn not_too_early<T>(
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,
@@ -53,8 +53,8 @@ fn not_too_early<T>(
             let early = not_before.as_secs().saturating_sub(now.as_secs());
             tracing::warn!(
                 by = ?Duration::from_secs(early),
-                "the other side's certificate is not valid yet by this machine's clock, which must be behind, \
-                 or was issued by a clock that was ahead; taken all the same"
+                "accepting a peer certificate that is not valid yet: \
+                 this machine's clock is behind, or the issuer's clock was ahead"
             );
             Ok(verified)
         }

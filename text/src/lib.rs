@@ -1,12 +1,13 @@
 //! Escapes control characters, so that user-supplied text cannot drive a terminal or forge a line.
 //!
-//! The escapes are JSON's (`\n`, `\u001b`) and backslashes stay as they are. So escaping twice changes
-//! nothing, and escaping a serialised JSON document does not change its values.
+//! The escapes are JSON's (`\n`, `\u001b`) and backslashes stay as they are. So escaping twice
+//! changes nothing, and escaping a serialised JSON document does not change its values.
 
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-/// Whether a character can move the cursor, start an escape sequence, or reorder the text around it.
+/// Whether a character can move the cursor, start an escape sequence, or reorder the text around
+/// it.
 #[must_use]
 pub fn is_control(c: char) -> bool {
     // C0, DEL and C1; line and paragraph separators; bidi embeddings, overrides and isolates.
@@ -42,7 +43,8 @@ fn escape_where(text: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// A log destination that keeps each record on one line. Expects one `write` per record, as `tracing-subscriber` does.
+/// A log destination that keeps each record on one line. Expects one `write` per record, as
+/// `tracing-subscriber` does.
 #[derive(Debug)]
 pub struct LogWriter<W>(pub W);
 

@@ -8,9 +8,9 @@ fn now<T>(work: impl Future<Output = T>) -> T {
     work.now_or_never().expect("this disk does not wait")
 }
 
-/// The same calls give the same answers on both disks.
+/// The same operations give the same results on `SystemDisk` and `MemoryDisk`.
 #[test]
-fn the_disk_in_memory_behaves_as_the_machine_s() {
+fn memory_disk_behaves_like_system_disk() {
     let temp = tempfile::tempdir().unwrap();
     let memory = MemoryDisk::default();
     memory.create_dir(temp.path()).unwrap();
@@ -20,13 +20,13 @@ fn the_disk_in_memory_behaves_as_the_machine_s() {
         assert!(!disk.exists(&dir));
         disk.create_dir(&dir).unwrap();
         disk.create_dir(&dir).unwrap();
-        let (file, aside) = (dir.join("file"), dir.join("file.new"));
+        let (file, temp_path) = (dir.join("file"), dir.join("file.new"));
         assert_eq!(
             disk.read(&file).unwrap_err().kind(),
             io::ErrorKind::NotFound
         );
-        now(replace(disk, &file, &aside, &[b"long ", b"content"])).unwrap();
-        now(replace(disk, &file, &aside, &[b"short"])).unwrap();
+        now(replace(disk, &file, &temp_path, &[b"long ", b"content"])).unwrap();
+        now(replace(disk, &file, &temp_path, &[b"short"])).unwrap();
         assert_eq!(disk.read(&file).unwrap(), b"short");
         disk.open(&file).unwrap().write_at(b"f", 2).unwrap();
         assert_eq!(disk.read(&file).unwrap(), b"shfrt");
@@ -69,7 +69,7 @@ fn the_disk_in_memory_behaves_as_the_machine_s() {
 }
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_at_most_a_beginning_of_the_rest() {
+fn a_crash_keeps_synced_writes_and_a_prefix_of_the_rest() {
     for survive in 0..4 {
         let disk = MemoryDisk::default();
         let dir = Path::new("/d");
@@ -90,8 +90,8 @@ fn a_crash_keeps_what_was_synced_and_at_most_a_beginning_of_the_rest() {
 #[test]
 fn a_large_file_becomes_durable_while_it_is_written() {
     let disk = MemoryDisk::default();
-    let (path, aside) = (Path::new("file"), Path::new("aside"));
-    let mut file = crate::Replacement::begin(&disk, path, aside).unwrap();
+    let (path, temp_path) = (Path::new("file"), Path::new("aside"));
+    let mut file = crate::Replacement::begin(&disk, path, temp_path).unwrap();
     let part = vec![7; 1 << 20];
     for parts in 1..=9 {
         now(file.append(&part)).unwrap();
@@ -106,7 +106,7 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_after_a_crash_anywhere() {
     #[derive(Default)]
     struct Cut(Mutex<usize>);
     #[async_trait::async_trait]
-    impl Weather for Cut {
+    impl FaultInjector for Cut {
         async fn sync(&self, path: &Path) -> io::Result<()> {
             self.write(path)
         }
@@ -119,15 +119,15 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_after_a_crash_anywhere() {
     let (old, new) = (vec![1u8; 3000], vec![2u8; 2000]);
     for cut in 0..20 {
         for survive in [0, 1, 2, usize::MAX] {
-            let weather = Arc::new(Cut(Mutex::new(usize::MAX)));
-            let disk = MemoryDisk::new(weather.clone());
+            let faults = Arc::new(Cut(Mutex::new(usize::MAX)));
+            let disk = MemoryDisk::new(faults.clone());
             disk.create_dir(Path::new("/d")).unwrap();
-            let (path, aside) = (Path::new("/d/file"), Path::new("/d/aside"));
-            now(replace(&disk, path, aside, &[&old])).unwrap();
-            *weather.0.lock() = cut;
-            let done = now(replace(&disk, path, aside, &[&new])).is_ok();
+            let (path, temp_path) = (Path::new("/d/file"), Path::new("/d/aside"));
+            now(replace(&disk, path, temp_path, &[&old])).unwrap();
+            *faults.0.lock() = cut;
+            let done = now(replace(&disk, path, temp_path, &[&new])).is_ok();
             disk.crash(&mut |most| survive.min(most));
-            *weather.0.lock() = usize::MAX;
+            *faults.0.lock() = usize::MAX;
             let found = disk.read(path).unwrap();
             assert!(found == new || (!done && found == old), "cut {cut}");
         }

@@ -32,7 +32,7 @@ fn served() -> Vec<String> {
 }
 
 #[test]
-fn every_method_is_in_the_table_once_and_nothing_else_of_ours_is() {
+fn the_access_table_lists_each_served_method_exactly_once() {
     let served = served();
     assert!(served.len() > 30);
     for method in &served {
@@ -53,7 +53,7 @@ fn without_a_certificate_there_is_only_the_ca() {
     }
 }
 
-/// Where agents speak for their nodes.
+/// Path prefixes of the methods that agents call.
 const OF_AGENTS: &[&str] = &[
     "/swarm.v1.Dispatcher/",
     "/swarm.v1.Attachments/",
@@ -72,10 +72,10 @@ fn a_worker_may_call_neither_control_nor_raft_nor_the_local_node() {
         let allowed = authorize(path, &peer(NodeRole::Worker));
         assert_eq!(allowed.is_ok(), expected, "{path}");
     }
-    let refusal = authorize("/swarm.v1.Control/ListNodes", &peer(NodeRole::Worker));
+    let rejection = authorize("/swarm.v1.Control/ListNodes", &peer(NodeRole::Worker));
     assert_eq!(
-            refusal,
-            Err(Refusal::Denied(
+            rejection,
+            Err(AuthError::Denied(
                 "/swarm.v1.Control/ListNodes is only for managers and the local socket, not for worker n1"
                     .to_owned()
             ))
@@ -98,7 +98,7 @@ fn a_manager_may_call_everything_but_the_local_node() {
 }
 
 #[test]
-fn the_local_socket_neither_votes_nor_registers() {
+fn the_local_socket_cannot_call_node_only_methods() {
     for (path, _) in TABLE {
         let of_nodes = [
             "/swarm.v1.Raft/",
@@ -114,7 +114,7 @@ fn the_local_socket_neither_votes_nor_registers() {
 }
 
 #[test]
-fn what_is_not_in_the_table_is_refused() {
+fn methods_missing_from_the_table_are_denied() {
     for path in ["/swarm.v1.Control/Format", "/", "", "/swarm.v1.Ca/"] {
         assert!(authorize(path, &peer(NodeRole::Manager)).is_err());
         assert!(authorize(path, &Caller::Local).is_err());
@@ -123,14 +123,14 @@ fn what_is_not_in_the_table_is_refused() {
 }
 
 #[test]
-fn a_demoted_manager_may_only_ask_whether_it_still_is_one() {
+fn a_demoted_manager_keeps_only_worker_methods_and_raft_join() {
     let layer = AuthorizeLayer::with_check(Arc::new(|_| Ok(NodeRole::Worker)));
     let authorize = layer.layer(());
     let info = ConnectionInfo {
-        person: None,
+        principal: None,
         caller: peer(NodeRole::Manager),
         remote_addr: None,
-        _place: None,
+        _slot: None,
     };
     let worker = peer(NodeRole::Worker);
     for (path, _) in TABLE {

@@ -1,9 +1,10 @@
-//! Decides which servers this node believes.
+//! Decides which servers this node trusts as managers.
 //!
-//! A manager's certificate does not prove that its holder is still a manager: a demoted or removed one keeps it, and
-//! has the root key as well. So the server of each new connection is checked against the managers that this node
-//! knows, and a later epoch is followed only if a current manager or local root vouches for it. [`judge`] and
-//! [`objects`] are pure; the rest queries managers. Starts no loops.
+//! A manager certificate does not prove that its holder is still a manager: a demoted or removed
+//! manager keeps the certificate and also has the root key. The server of each new connection is
+//! therefore checked against the managers known to this node, and a later epoch is accepted only if
+//! a current manager or the local root user approves it. [`judge`] and [`objects`] are pure; the
+//! rest queries managers. Starts no loops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +22,16 @@ use tonic::Code;
 use super::{CALLS, Identity, connect_checked};
 use crate::ca::RootDigest;
 
-/// Timeout of a query. A manager without a quorum needs two seconds to find that out.
+/// Timeout of a query. A manager needs two seconds to detect that it has no quorum.
 const QUERY_MAX: Duration = Duration::from_secs(4);
-/// Timeout for the other managers to object to a later epoch. One that has a quorum responds at once, and a
-/// connection attempt waits for this.
+/// Timeout for the other managers to object to a later epoch. A manager with a quorum responds at
+/// once. Connection attempts are delayed by up to this time.
 const OBJECTION_MAX: Duration = Duration::from_secs(3);
 /// Half the smallest distance between the end of a log and the first index of a later epoch.
 const EPOCH_GAP: u64 = 1 << 19;
 
-/// Whether log index `later` is far enough beyond `index` to belong to a later epoch. A long lag looks the same.
+/// Returns whether log index `later` is far enough beyond `index` to belong to a later epoch. A
+/// long replication lag gives the same result.
 #[must_use]
 pub fn may_be_later_epoch(index: u64, later: u64) -> bool {
     later.saturating_sub(index) >= EPOCH_GAP
@@ -38,16 +40,17 @@ pub fn may_be_later_epoch(index: u64, later: u64) -> bool {
 /// The cluster's epoch and managers, as far as this node knows them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Known {
-    /// 0 if the cluster was never recovered.
+    /// The current epoch; 0 if the cluster was never recovered.
     pub epoch: u64,
-    /// Empty if nothing is known yet.
+    /// The current managers; empty if none are known yet.
     pub managers: Vec<ManagerPeer>,
 }
 
 /// Reads [`Known`] from a running manager's Raft membership.
 type ReplicaSource = Box<dyn Fn() -> Known + Send + Sync>;
 
-/// What a node checks servers against. A node that knows no managers has just joined, and accepts any of its root.
+/// The state that servers are checked against. A node that knows no managers has just joined, and
+/// accepts any manager certificate issued by its root.
 #[derive(Default)]
 pub struct Trust {
     replica: Mutex<Option<ReplicaSource>>,
@@ -56,12 +59,13 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Sets the source that takes precedence over the agent's session while this node runs a manager.
+    /// Sets the source that takes precedence over the agent's session while this node runs a
+    /// manager.
     pub fn set_replica(&self, source: Option<ReplicaSource>) {
         *self.replica.lock() = source;
     }
 
-    /// The managers that this node knows.
+    /// Returns the epoch and managers known to this node.
     #[must_use]
     pub fn known(&self) -> Known {
         let replica = self.replica.lock().as_ref().map(|source| source());
@@ -70,37 +74,38 @@ impl Trust {
             .unwrap_or_else(|| self.session.lock().clone())
     }
 
-    /// Records that local root or a current manager vouches for `epoch`. Earlier epochs are refused from then on.
+    /// Records that the local root user or a current manager has approved `epoch`. Earlier epochs
+    /// are rejected from then on.
     pub fn approve(&self, epoch: u64) {
         let mut approved = self.approved.lock();
         *approved = epoch.max(*approved);
     }
 
-    /// The latest epoch passed to [`Trust::approve`]; 0 if none.
+    /// Returns the latest epoch passed to [`Trust::approve`], or 0.
     #[must_use]
     pub fn approved(&self) -> u64 {
         *self.approved.lock()
     }
 }
 
-/// Why a server is not believed.
+/// The reason why a server is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Distrust {
-    /// It did not respond to the query.
+    /// The server did not respond to the query.
     #[error("cannot verify the manager at {addr}: {error}")]
     Unreachable {
-        /// Its host:port.
+        /// The server's host:port.
         addr: String,
         /// The cause.
         error: String,
     },
-    /// Its epoch is over.
+    /// The server belongs to an earlier epoch.
     #[error("manager {0} is from before the recovery of the cluster")]
     Outdated(String),
-    /// It is in this node's epoch, but neither a known manager nor part of the current quorum.
+    /// The server is in this node's epoch, but is neither a known manager nor in the quorum.
     #[error("the server at {0} is not a current manager")]
     Former(String),
-    /// It has begun an epoch without being a current manager.
+    /// The server began a new epoch without being a current manager.
     #[error(
         "the server at {0} has recovered or restored the cluster, but is not a current manager; \
          to follow it anyway, run `swarm join` with its address on this node"
@@ -108,17 +113,18 @@ pub enum Distrust {
     Unapproved(String),
 }
 
-/// A server's answer to [`query`].
+/// A server's response to [`query`].
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// From its certificate.
+    /// The node ID in the server's certificate.
     pub node_id: NodeId,
-    /// What it reports; `addr` is where it was reached.
+    /// The server's report, with `addr` set to the address that was queried.
     pub replica: Replica,
 }
 
 impl Server {
-    /// Whether it is one of `managers`, or has taken the address of one: a restored manager has a new node ID.
+    /// Returns whether the server has the node ID or the address of one of `managers`. The address
+    /// counts because a restored manager has a new node ID.
     fn succeeds(&self, managers: &[ManagerPeer]) -> bool {
         managers
             .iter()
@@ -128,9 +134,9 @@ impl Server {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    Believe,
-    /// Believe it unless a known manager [`objects`].
-    AskOthers,
+    Trusted,
+    /// Trust the server unless a known manager [`objects`].
+    CheckWithOthers,
 }
 
 fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distrust> {
@@ -139,24 +145,26 @@ fn judge(known: &Known, approved: u64, server: &Server) -> Result<Verdict, Distr
     if epoch < known.epoch.max(approved) {
         Err(Distrust::Outdated(addr))
     } else if known.managers.is_empty() {
-        Ok(Verdict::Believe)
+        Ok(Verdict::Trusted)
     } else if epoch == known.epoch {
         match known.managers.iter().any(is_listed) {
-            true => Ok(Verdict::Believe),
-            // This node may have missed its promotion. A disk image of a once single manager has a quorum too.
-            false if server.replica.has_quorum => Ok(Verdict::AskOthers),
+            true => Ok(Verdict::Trusted),
+            // This node may have missed the server's promotion. But a disk image of a former single
+            // manager also has a quorum, so the other managers are queried.
+            false if server.replica.has_quorum => Ok(Verdict::CheckWithOthers),
             false => Err(Distrust::Former(addr)),
         }
     } else if epoch == approved {
-        Ok(Verdict::Believe)
+        Ok(Verdict::Trusted)
     } else if server.succeeds(&known.managers) {
-        Ok(Verdict::AskOthers)
+        Ok(Verdict::CheckWithOthers)
     } else {
         Err(Distrust::Unapproved(addr))
     }
 }
 
-/// Whether `other` has a quorum that `server` is no longer part of. This node may have been offline at the demotion.
+/// Returns whether `other` has a quorum that `server` is no longer part of. This detects a demotion
+/// that happened while this node was offline.
 fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
     other.has_quorum
         && other.epoch >= known.epoch
@@ -165,10 +173,11 @@ fn objects(known: &Known, other: &Replica, server: &Server) -> bool {
         && !server.succeeds(&other.managers)
 }
 
-/// Asks the server at `addr` for its epoch and quorum. Checks its certificate, but not that it is a current manager.
+/// Queries the epoch and quorum of the server at `addr`. Verifies its certificate, but not that it
+/// is a current manager.
 ///
 /// # Errors
-/// It does not respond; the text is the cause.
+/// Fails with the cause if the server does not respond.
 pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, String> {
     let seen = Arc::new(Mutex::new(None));
     let (own, record) = (Arc::clone(identity), Arc::clone(&seen));
@@ -192,9 +201,9 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
             Replica::default()
         }
         Ok(Err(status)) => return Err(with_causes(status.message().to_owned(), &status)),
-        Err(_) => return Err("no answer".to_owned()),
+        Err(_) => return Err("the request timed out".to_owned()),
     };
-    let node_id = seen.lock().take().ok_or("it showed no certificate")?;
+    let node_id = seen.lock().take().ok_or("the server presented no certificate")?;
     Ok(Server {
         node_id,
         replica: Replica {
@@ -204,10 +213,11 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
     })
 }
 
-/// Checks that the server at `addr` may be followed, and returns its node ID. A later epoch that passes is approved.
+/// Checks that the server at `addr` can be trusted, and returns its node ID. If the server is in a
+/// later epoch, that epoch is approved.
 ///
 /// # Errors
-/// It may not be followed, or does not respond.
+/// Fails if the server is not trusted or does not respond.
 pub fn verify<'a>(
     identity: &'a Arc<Identity>,
     addr: &'a str,
@@ -221,7 +231,7 @@ pub fn verify<'a>(
             })?;
         let (trust, own_id) = (identity.trust(), identity.node_id());
         let known = trust.known();
-        if judge(&known, trust.approved(), &server)? == Verdict::AskOthers {
+        if judge(&known, trust.approved(), &server)? == Verdict::CheckWithOthers {
             let mut queries = Vec::new();
             for other in &known.managers {
                 if other.addr != addr && other.node_id != *own_id {
@@ -242,7 +252,7 @@ pub fn verify<'a>(
     })
 }
 
-/// Checks the server of a new connection. Only one that is not a known manager costs a query.
+/// Checks the server of a new connection. Sends a query only if it is not a known manager.
 pub(super) async fn admit(
     identity: Arc<Identity>,
     addr: Arc<str>,
@@ -258,10 +268,11 @@ pub(super) async fn admit(
     Err(Distrust::Former(addr.to_string()))
 }
 
-/// Checks the epoch that the manager at `addr` reports in a session. Only a change of epoch costs a query.
+/// Checks the epoch that the manager at `addr` reports in a session. Sends a query only if the
+/// epoch has advanced.
 ///
 /// # Errors
-/// The epoch may not be followed.
+/// Fails if the epoch is outdated or not approved.
 pub async fn verify_epoch(
     identity: &Arc<Identity>,
     addr: &str,
@@ -275,8 +286,8 @@ pub async fn verify_epoch(
     }
 }
 
-/// Records the managers that the agent's session lists. A list from under another root is ignored: local root has
-/// moved this node to a new cluster with `swarm recover --accept`.
+/// Records the managers listed in the agent's session. Ignores a list that belongs to another root
+/// CA: the local root user has moved this node to a new cluster with `swarm recover --accept`.
 pub fn learn(identity: &Identity, info: &SessionInfo) {
     // During a rotation, the certificate and the list change at different times.
     let own = [identity.root_digest(), identity.issuer_digest()].map(|root| root.to_string());
@@ -323,10 +334,10 @@ mod tests {
     #[test]
     fn an_unknown_server_of_the_same_epoch_needs_a_quorum() {
         let verdict = |server| judge(&known(), 0, &server);
-        assert_eq!(verdict(server("h2", "h2", 10, false)), Ok(Verdict::Believe));
+        assert_eq!(verdict(server("h2", "h2", 10, false)), Ok(Verdict::Trusted));
         assert_eq!(
             verdict(server("h9", "h9", 10, true)),
-            Ok(Verdict::AskOthers)
+            Ok(Verdict::CheckWithOthers)
         );
         assert!(matches!(
             verdict(server("h1", "h1", 10, false)),
@@ -341,10 +352,10 @@ mod tests {
             server("h2", "moved", 20, true),
             server("new", "h2", 20, true),
         ] {
-            assert_eq!(verdict(0, current), Ok(Verdict::AskOthers));
+            assert_eq!(verdict(0, current), Ok(Verdict::CheckWithOthers));
         }
         let removed = server("h1", "h1", 20, true);
-        assert_eq!(verdict(20, removed.clone()), Ok(Verdict::Believe));
+        assert_eq!(verdict(20, removed.clone()), Ok(Verdict::Trusted));
         // An approval is for one epoch only.
         for approved in [0, 10, 15] {
             assert!(matches!(

@@ -1,4 +1,4 @@
-//! Real connections on the loopback: handshakes, joining, renewal, refusals.
+//! Tests over real loopback connections: handshakes, joining, renewal and rejected requests.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -29,12 +29,12 @@ use tonic::{Code, Request, Response, Status};
 use crate::identity::{CALLS, client_builder, connect_lazy, finish_client, root_store};
 use crate::*;
 
-/// A CA that makes every caller a manager "n2", and counts how often it is asked.
+/// A CA that issues every caller a manager certificate for "n2", and counts the requests.
 #[derive(Clone)]
 struct TestCa {
     root: Arc<RootCa>,
-    asked: Arc<AtomicUsize>,
-    /// By how many seconds its clock is behind.
+    requests: Arc<AtomicUsize>,
+    /// Seconds by which this CA's clock is behind.
     behind: Arc<AtomicU64>,
 }
 
@@ -53,12 +53,12 @@ impl Ca for TestCa {
         &self,
         request: Request<IssueCertificateRequest>,
     ) -> Result<Response<IssueCertificateResponse>, Status> {
-        let asked = self.asked.fetch_add(1, Ordering::SeqCst);
+        let requests = self.requests.fetch_add(1, Ordering::SeqCst);
         let subject = PeerIdentity {
             node_id: "n2".into(),
             role: NodeRole::Manager,
             cluster_id: "c1".into(),
-            as_of: asked as u64 + 1,
+            as_of: requests as u64 + 1,
         };
         let day = Duration::from_secs(24 * 3600);
         let behind = Duration::from_secs(self.behind.load(Ordering::SeqCst));
@@ -101,7 +101,7 @@ impl Ca for TestCa {
     }
 }
 
-/// Answers whoever the layer lets through.
+/// A service that accepts every request that the authorization layer passes on.
 #[derive(Clone)]
 struct TestLiveness;
 
@@ -120,7 +120,7 @@ impl Liveness for TestLiveness {
 struct Manager {
     root: Arc<RootCa>,
     addr: String,
-    asked: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     behind: Arc<AtomicU64>,
     _server: AbortOnDropHandle<()>,
 }
@@ -133,11 +133,11 @@ async fn manager_with(limits: Limits, layer: AuthorizeLayer, role: NodeRole) -> 
         .unwrap()
         .with_limits(limits);
     let addr = listener.local_addr().unwrap().to_string();
-    let asked = Arc::new(AtomicUsize::new(0));
+    let requests = Arc::new(AtomicUsize::new(0));
     let behind = Arc::new(AtomicU64::new(0));
     let ca = TestCa {
         root: Arc::clone(&root),
-        asked: Arc::clone(&asked),
+        requests: Arc::clone(&requests),
         behind: Arc::clone(&behind),
     };
     let serve = grpc_server()
@@ -149,7 +149,7 @@ async fn manager_with(limits: Limits, layer: AuthorizeLayer, role: NodeRole) -> 
     Manager {
         root,
         addr,
-        asked,
+        requests,
         behind,
         _server: server,
     }
@@ -177,23 +177,23 @@ async fn report(identity: &Arc<Identity>, addr: &str) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn managers_talk_and_workers_are_refused_by_name() {
+async fn manager_methods_reject_workers_and_name_them() {
     let manager = manager().await;
     let other = identity(&manager.root, "n2", NodeRole::Manager);
     report(&other, &manager.addr).await.unwrap();
 
     let worker = identity(&manager.root, "n3", NodeRole::Worker);
-    let refusal = report(&worker, &manager.addr).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::PermissionDenied);
+    let rejection = report(&worker, &manager.addr).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::PermissionDenied);
     assert_eq!(
-        refusal.message(),
+        rejection.message(),
         "/swarm.v1.Liveness/Report is only for managers, not for worker n3"
     );
-    let refusal = ControlClient::new(worker.channel(&manager.addr).unwrap())
+    let rejection = ControlClient::new(worker.channel(&manager.addr).unwrap())
         .list_nodes(ListNodesRequest::default())
         .await
         .unwrap_err();
-    assert_eq!(refusal.code(), Code::PermissionDenied);
+    assert_eq!(rejection.code(), Code::PermissionDenied);
 }
 
 #[tokio::test]
@@ -209,11 +209,11 @@ async fn without_a_certificate_only_the_ca_answers() {
         .get_root_ca(GetRootCaRequest {})
         .await
         .unwrap();
-    let refusal = LivenessClient::new(channel)
+    let rejection = LivenessClient::new(channel)
         .report(LivenessReport::default())
         .await
         .unwrap_err();
-    assert_eq!(refusal.code(), Code::Unauthenticated);
+    assert_eq!(rejection.code(), Code::Unauthenticated);
 }
 
 /// A finished TLS handshake without a client certificate.
@@ -277,7 +277,7 @@ async fn a_connection_without_a_certificate_is_bounded_in_requests_and_bytes() {
         let error = one.issue_certificate(large.clone()).await.unwrap_err();
         assert_eq!(error.code(), Code::OutOfRange, "{error}");
     }
-    assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
+    assert_eq!(manager.requests.load(Ordering::SeqCst), 0);
     one.get_root_ca(GetRootCaRequest {}).await.unwrap();
 }
 
@@ -298,7 +298,7 @@ async fn too_many_connections_of_one_node_are_refused_and_others_are_not() {
     report(&greedy, &manager.addr).await.unwrap_err();
     let other = identity(&manager.root, "n3", NodeRole::Manager);
     report(&other, &manager.addr).await.unwrap();
-    // A place is given back with its connection.
+    // Closing a connection releases its quota.
     drop(held);
     while report(&greedy, &manager.addr).await.is_err() {
         tokio::task::yield_now().await;
@@ -309,10 +309,10 @@ async fn too_many_connections_of_one_node_are_refused_and_others_are_not() {
 async fn a_certificate_of_another_ca_is_refused_both_ways() {
     let manager = manager().await;
     let foreign = RootCa::create(SystemTime::now()).unwrap();
-    // The foreigner does not accept the manager…
+    // A node of another CA rejects the manager…
     let stranger = identity(&foreign, "n2", NodeRole::Manager);
     assert!(report(&stranger, &manager.addr).await.is_err());
-    // …and the manager does not accept a foreigner who would accept it.
+    // …and the manager rejects such a node even if the node trusts the manager.
     let key = testing::material(&foreign, "n2", NodeRole::Manager);
     let config = client_of(&manager.root)
         .with_client_auth_cert(
@@ -342,7 +342,7 @@ async fn a_worker_s_certificate_does_not_pass_for_a_manager_s() {
 }
 
 #[tokio::test]
-async fn half_open_handshakes_are_dropped_and_hold_up_nobody() {
+async fn half_open_handshakes_time_out_and_block_no_other_client() {
     let limits = Limits {
         handshake_timeout: Duration::from_millis(300),
         ..Limits::default()
@@ -383,15 +383,15 @@ async fn a_node_that_the_check_refuses_is_refused_at_each_request() {
     let mut client = LivenessClient::new(channel);
     client.report(LivenessReport::default()).await.unwrap();
     removed.send(true).unwrap();
-    let refusal = client.report(LivenessReport::default()).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::PermissionDenied);
+    let rejection = client.report(LivenessReport::default()).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::PermissionDenied);
     assert!(
-        refusal
+        rejection
             .message()
             .ends_with("node n2 was removed from the cluster"),
-        "{refusal}"
+        "{rejection}"
     );
-    assert!(is_removed(&refusal));
+    assert!(is_removed(&rejection));
 }
 
 #[tokio::test]
@@ -399,8 +399,8 @@ async fn a_demoted_manager_has_a_worker_s_rights_at_once() {
     let layer = AuthorizeLayer::with_check(Arc::new(|_| Ok(NodeRole::Worker)));
     let manager = manager_with(Limits::default(), layer, NodeRole::Manager).await;
     let member = identity(&manager.root, "n2", NodeRole::Manager);
-    let refusal = report(&member, &manager.addr).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::PermissionDenied);
+    let rejection = report(&member, &manager.addr).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::PermissionDenied);
 }
 
 #[tokio::test]
@@ -410,7 +410,7 @@ async fn a_node_joins_with_the_root_checked_first() {
     let root = fetch_root(&Tcp::shared(), &manager.addr, &token)
         .await
         .unwrap();
-    assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
+    assert_eq!(manager.requests.load(Ordering::SeqCst), 0);
     let material = request_certificate(
         &Tcp::shared(),
         &manager.addr,
@@ -435,15 +435,15 @@ async fn an_oversized_message_is_refused_before_it_is_read() {
         ..IssueCertificateRequest::default()
     };
     let mut client = CaClient::new(member.channel(&manager.addr).unwrap());
-    let refusal = client.issue_certificate(huge).await.unwrap_err();
-    assert_eq!(refusal.code(), Code::OutOfRange);
-    assert!(refusal.message().contains("too large"), "{refusal}");
-    assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
+    let rejection = client.issue_certificate(huge).await.unwrap_err();
+    assert_eq!(rejection.code(), Code::OutOfRange);
+    assert!(rejection.message().contains("too large"), "{rejection}");
+    assert_eq!(manager.requests.load(Ordering::SeqCst), 0);
     report(&member, &manager.addr).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_root_that_is_not_the_token_s_gets_nothing() {
+async fn a_manager_with_the_wrong_root_receives_no_token() {
     let manager = manager().await;
     let token = JoinToken::generate(&RootDigest::of_der(b"another root"));
     let error = fetch_root(&Tcp::shared(), &manager.addr, &token)
@@ -456,7 +456,7 @@ async fn a_root_that_is_not_the_token_s_gets_nothing() {
             .starts_with("remote CA does not match fingerprint. Expected: "),
         "{error}"
     );
-    // And a manager of another root is not asked for a certificate.
+    // No certificate request reaches a manager with another root.
     let other = RootCa::create(SystemTime::now()).unwrap();
     request_certificate(
         &Tcp::shared(),
@@ -468,7 +468,7 @@ async fn a_root_that_is_not_the_token_s_gets_nothing() {
     )
     .await
     .unwrap_err();
-    assert_eq!(manager.asked.load(Ordering::SeqCst), 0);
+    assert_eq!(manager.requests.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
@@ -494,7 +494,7 @@ async fn a_change_of_role_renews_the_certificate_without_a_restart() {
         ..Default::default()
     };
     let (role, roles) = watch::channel(granted(NodeRole::Worker, 0));
-    // One manager does not answer: the next is asked.
+    // The first manager is unreachable, so the next one is tried.
     let (_managers, addrs) = watch::channel(vec!["127.0.0.1:1".to_owned(), manager.addr.clone()]);
     let cancel = CancellationToken::new();
     let renewing = tokio::spawn(keep_renewed(
@@ -507,7 +507,7 @@ async fn a_change_of_role_renews_the_certificate_without_a_restart() {
     role.send(granted(NodeRole::Manager, 1)).unwrap();
     changed.changed().await.unwrap();
     assert_eq!(node.role(), NodeRole::Manager);
-    // It was a worker for a while, and has not noticed.
+    // The node missed a demotion and a second promotion.
     role.send(granted(NodeRole::Manager, 2)).unwrap();
     changed.changed().await.unwrap();
     assert_eq!(node.peer().as_of, 2);
@@ -535,7 +535,7 @@ async fn a_server_shows_its_new_certificate_to_the_next_connection() {
         .add_service(LivenessServer::new(TestLiveness))
         .serve_with_incoming(listener.incoming());
     let _server = AbortOnDropHandle::new(tokio::spawn(async move { serve.await.unwrap() }));
-    // A new root altogether: who knows only the old one is out, who knows the new one is in.
+    // After the root is replaced, clients of the old root fail and clients of the new root succeed.
     let new_root = RootCa::create(SystemTime::now()).unwrap();
     let old_member = identity(&root, "n2", NodeRole::Manager);
     let new_member = identity(&new_root, "n3", NodeRole::Manager);
@@ -550,7 +550,7 @@ async fn a_server_shows_its_new_certificate_to_the_next_connection() {
     let stranger = testing::material(&new_root, "n9", NodeRole::Manager);
     assert!(matches!(
         server.replace(stranger),
-        Err(IdentityError::Stranger { .. })
+        Err(IdentityError::WrongNode { .. })
     ));
 }
 
@@ -584,13 +584,13 @@ async fn an_expired_certificate_is_refused() {
     report(&expired, &manager.addr).await.unwrap_err();
 }
 
-/// Days from now.
+/// Returns the time `days` days from now.
 fn in_days(days: u64) -> SystemTime {
     SystemTime::now() + Duration::from_secs(days * 24 * 3600)
 }
 
 #[tokio::test]
-async fn a_clock_that_is_behind_cuts_off_nobody() {
+async fn certificates_that_are_not_valid_yet_are_accepted() {
     let root = RootCa::create(SystemTime::now()).unwrap();
     let later = |node: &str| {
         let material = testing::material_at(&root, node, NodeRole::Manager, in_days(30));
@@ -603,12 +603,12 @@ async fn a_clock_that_is_behind_cuts_off_nobody() {
         .add_service(LivenessServer::new(TestLiveness))
         .serve_with_incoming(listener.incoming());
     let _server = AbortOnDropHandle::new(tokio::spawn(async move { serve.await.unwrap() }));
-    // Either side's certificate is of the future, as when one was issued while clocks were right.
+    // Certificates from the future are accepted on both sides: the local clock may be behind.
     report(&identity(&root, "n2", NodeRole::Manager), &addr)
         .await
         .unwrap();
     report(&later("n3"), &addr).await.unwrap();
-    // What is wrong with it otherwise is not forgiven.
+    // All other checks still apply to a certificate from the future.
     let foreign = RootCa::create(SystemTime::now()).unwrap();
     let mut stranger = testing::material_at(&foreign, "n4", NodeRole::Manager, in_days(30));
     root.cert_pem().clone_into(&mut stranger.root_pem);
@@ -624,12 +624,12 @@ async fn a_clock_that_is_behind_cuts_off_nobody() {
         .await
         .unwrap_err();
     let worker = testing::material_at(&root, "n5", NodeRole::Worker, in_days(30));
-    let refusal = report(&Identity::new(worker).unwrap(), &addr).await;
-    assert_eq!(refusal.unwrap_err().code(), Code::PermissionDenied);
+    let rejection = report(&Identity::new(worker).unwrap(), &addr).await;
+    assert_eq!(rejection.unwrap_err().code(), Code::PermissionDenied);
 }
 
 #[tokio::test]
-async fn a_certificate_that_has_expired_already_is_not_taken() {
+async fn renewal_rejects_an_already_expired_certificate() {
     let manager = manager().await;
     manager.behind.store(100 * 24 * 3600, Ordering::SeqCst);
     let directory = tempfile::tempdir().unwrap();
@@ -663,9 +663,9 @@ async fn a_certificate_that_has_expired_already_is_not_taken() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_due_as_soon_as_it_is_issued_is_not_asked_for_all_the_time() {
+async fn renewal_backs_off_if_the_new_certificate_is_already_due() {
     let manager = manager().await;
-    // Of a day, the next one has an hour or two left.
+    // Certificates last a day, so each new one has only two hours left.
     manager.behind.store(22 * 3600, Ordering::SeqCst);
     let directory = tempfile::tempdir().unwrap();
     let store = KeyStore::new(directory.path());
@@ -702,7 +702,7 @@ async fn a_certificate_that_is_due_as_soon_as_it_is_issued_is_not_asked_for_all_
 }
 
 #[tokio::test]
-async fn the_local_socket_is_root_s_and_a_dead_one_is_replaced() {
+async fn the_local_socket_has_mode_0660_and_replaces_a_stale_one() {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("run/swarm.sock");
@@ -739,7 +739,7 @@ fn an_address_without_a_port_is_refused() {
     }
 }
 
-/// A network of one address: whoever connects is given one end of a pipe.
+/// A network with a single address, where each connection is an in-memory pipe.
 #[derive(Debug)]
 struct Pipes {
     connect: tokio::sync::mpsc::Sender<tokio::io::DuplexStream>,
@@ -754,8 +754,8 @@ impl net::Net for End {
     async fn connect(&self, target: &str) -> std::io::Result<net::BoxStream> {
         assert_eq!(target, "manager:2377");
         let (here, there) = tokio::io::duplex(4096);
-        let nobody = |_| std::io::Error::from(ErrorKind::ConnectionRefused);
-        self.0.connect.send(there).await.map_err(nobody)?;
+        let no_listener = |_| std::io::Error::from(ErrorKind::ConnectionRefused);
+        self.0.connect.send(there).await.map_err(no_listener)?;
         Ok(Box::new(here))
     }
 
@@ -806,7 +806,7 @@ async fn mutual_tls_is_the_same_on_another_network() {
 }
 
 #[test]
-fn an_urgent_connection_does_not_wait_for_what_the_runtime_is_busy_with() {
+fn an_urgent_connection_bypasses_a_busy_runtime() {
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder.worker_threads(1).enable_all().build().unwrap()
@@ -845,9 +845,9 @@ fn an_urgent_connection_does_not_wait_for_what_the_runtime_is_busy_with() {
             held.recv()
         });
         busy_now.await.unwrap();
-        let patience = Duration::from_secs(20);
+        let timeout = Duration::from_secs(20);
         let report = urgent.report(LivenessReport::default());
-        tokio::time::timeout(patience, report)
+        tokio::time::timeout(timeout, report)
             .await
             .unwrap()
             .unwrap();
@@ -857,7 +857,7 @@ fn an_urgent_connection_does_not_wait_for_what_the_runtime_is_busy_with() {
             .await
             .unwrap_err();
         drop(release);
-        tokio::time::timeout(patience, waiting)
+        tokio::time::timeout(timeout, waiting)
             .await
             .unwrap()
             .unwrap();

@@ -1,4 +1,6 @@
-//! A group of one in place of a group that is lost. Both steps work on the directory of a member that does not run.
+//! Disaster recovery: replaces a lost Raft group with a single-member group in a new epoch.
+//!
+//! Both steps work on the Raft directory of a stopped member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +13,21 @@ use swarm_identity::seal::Sealer;
 use swarm_proto::level::LEVEL;
 use swarm_store::State;
 
+use crate::config::RaftConfig;
 use crate::error::{FatalReporter, StartError};
-use crate::member;
-use crate::node::{RaftConfig, RaftNode, membership, open};
+use crate::member_file;
+use crate::node::{RaftNode, membership, open};
 use crate::types::{LogId, Peer, SnapshotMeta, StoredMembership, Vote};
 
 fn failed(error: impl ToString) -> StartError {
     StartError::Core(error.to_string())
 }
 
-/// The state after all entries of the log. Those that this member does not know to be committed count too: the lost leader
-/// may have acknowledged them.
+/// Returns the state after applying every entry in the log. Entries not known to be committed are
+/// included, because the lost leader may have acknowledged them.
 ///
 /// # Errors
-/// The directory is damaged, or a newer build has written it.
+/// Fails if the directory is damaged or was written by a newer build.
 pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> {
     Box::pin(async move {
         let (mut log, writer, machine) =
@@ -38,7 +41,7 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
                 if transaction.level > LEVEL {
                     return Err(failed("its log needs a newer swarmd"));
                 }
-                // One that is refused changes nothing, as ever.
+                // A rejected transaction changes nothing, as in normal operation.
                 let _ = store.commit(entry.log_id.index, &transaction);
             }
         }
@@ -46,12 +49,14 @@ pub fn salvage(config: &RaftConfig) -> BoxFuture<'_, Result<State, StartError>> 
     })
 }
 
-/// Makes the directory that of the only member of a group with this state, which is one of [`State::begin_epoch`].
+/// Founds a group in the directory, with this node as its only member. `state` must come from
+/// [`State::begin_epoch`].
 ///
-/// One snapshot beyond the end of the log does it, so a crash leaves the old member or the new one.
+/// The switch is a single snapshot beyond the end of the log, so a crash leaves either the old
+/// member or the new one.
 ///
 /// # Errors
-/// The directory is damaged or cannot be written.
+/// Fails if the directory is damaged or cannot be written.
 pub fn found<'a>(
     config: &'a RaftConfig,
     state: &'a State,
@@ -61,7 +66,7 @@ pub fn found<'a>(
         let status = state
             .node(&node_id)
             .and_then(|node| node.manager_status.as_ref());
-        let status = status.ok_or_else(|| failed("this node is no manager in the new state"))?;
+        let status = status.ok_or_else(|| failed("this node is not a manager in the new state"))?;
         let (raft_id, me) = (
             status.raft_id,
             Peer {
@@ -69,9 +74,9 @@ pub fn found<'a>(
                 addr: status.addr.clone(),
             },
         );
-        // A log without its member file is not cleared: it may be where `state` comes from.
+        // Keep a log that has no member file: `state` may have been salvaged from it.
         if !RaftNode::exists(disk, &config.dir) && !disk.exists(&config.dir.join("log")) {
-            member::prepare(disk, &config.dir)?;
+            member_file::prepare(disk, &config.dir)?;
         }
         let (mut log, writer, machine) =
             open(config, config.threads.blocking(), FatalReporter::new()).await?;
@@ -97,6 +102,6 @@ pub fn found<'a>(
         };
         machine.snapshots().save(&meta, state.pieces()).await?;
         let member = membership(config, raft_id, Vec::new());
-        Ok(member::save(disk, &config.dir, &Sealer::new(&config.data_key), &member).await?)
+        Ok(member_file::save(disk, &config.dir, &Sealer::new(&config.data_key), &member).await?)
     })
 }

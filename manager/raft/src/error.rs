@@ -1,4 +1,4 @@
-//! What can go wrong with the disk, and with starting a manager's raft.
+//! Errors of Raft's storage and startup, and the reporting of fatal failures.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,29 +6,29 @@ use std::path::PathBuf;
 use swarm_store::{MembershipError, ProposeError};
 use tokio::sync::watch;
 
-/// Why the log or a snapshot cannot be read or written.
+/// An error in reading or writing the log or a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// What is stored is not what was written. Nothing is guessed and nothing thrown away.
+    /// The stored data is corrupt. It is neither repaired nor discarded automatically.
     #[error(
-        "{path}: {key} is damaged: {reason}; if other managers run, move the raft directory away and start again: this manager then joins anew and gets everything from them. A sole manager needs the directory from a backup"
+        "{path}: {key} is damaged: {reason}; if other managers are running, move the raft directory away and start again: this manager then rejoins and copies their state. A single manager must restore the directory from a backup"
     )]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// The record inside it.
+        /// The record within the file.
         key: String,
-        /// What does not fit.
+        /// A description of the damage.
         reason: String,
     },
-    /// The operating system refused.
+    /// An I/O error.
     #[error("{path}: cannot {what}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// On which file.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -70,10 +70,10 @@ impl From<DiskError> for io::Error {
     }
 }
 
-/// Why a manager's raft did not start.
+/// An error in starting a Raft member.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log, a snapshot or the member file.
+    /// The log, a snapshot or the member file cannot be read or written.
     #[error(transparent)]
     Disk(#[from] DiskError),
     /// The directory belongs to another cluster or node.
@@ -81,50 +81,50 @@ pub enum StartError {
     Foreign {
         /// The member file.
         path: PathBuf,
-        /// Whose it is.
+        /// The node and cluster that own the directory.
         found: String,
-        /// Who is starting.
+        /// The node and cluster that are starting.
         expected: String,
     },
-    /// `bootstrap` or `join` where there is already a member.
+    /// `bootstrap` or `join` was called on a directory that already holds a member.
     #[error("{0} already holds a member of a raft group; start it, or empty the directory")]
     NotEmpty(PathBuf),
-    /// `start` where there is none.
+    /// `start` was called on a directory that holds no member.
     #[error("{0} holds no member of a raft group; bootstrap or join first")]
     Empty(PathBuf),
-    /// Timing or limits that cannot work.
+    /// The timing or the limits are invalid.
     #[error("the raft configuration is invalid: {0}")]
     Config(String),
     /// The first transaction of the cluster was not committed.
     #[error("the first transaction was not committed")]
     Bootstrap(#[source] ProposeError),
-    /// No manager let this one in.
-    #[error("no manager took this one in: {0}")]
+    /// No manager admitted this node to the group.
+    #[error("cannot join the raft group: {0}")]
     Join(String),
-    /// The raft core stopped at once.
+    /// The Raft core failed during startup.
     #[error("the raft core did not start: {0}")]
     Core(String),
 }
 
-/// Why a manager could not be taken out of the group.
+/// Wraps an error as [`MembershipError::Failed`].
 pub(crate) fn failed(error: impl ToString) -> MembershipError {
     MembershipError::Failed(error.to_string())
 }
 
-/// A failed write or fsync, or damage found while running: nothing is
-/// acknowledged after it, and the process has to end.
+/// A failed write or fsync, or corruption found at run time. Nothing is acknowledged afterwards,
+/// and the process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {what} failed: {reason}")]
 pub struct RaftFatal {
-    /// What was tried.
+    /// The operation that failed.
     pub what: String,
-    /// On which file or directory.
+    /// The affected file or directory.
     pub path: PathBuf,
-    /// Why it failed.
+    /// The cause.
     pub reason: String,
 }
 
-/// Where the first fatal failure is put; later ones follow from it.
+/// A channel that keeps the first fatal failure; later failures are its consequences.
 #[derive(Clone, Debug)]
 pub(crate) struct FatalReporter(watch::Sender<Option<RaftFatal>>);
 
@@ -143,7 +143,7 @@ impl FatalReporter {
             path: path.into(),
             reason: reason.to_string(),
         };
-        tracing::error!(%fatal, "raft cannot go on");
+        tracing::error!(%fatal, "fatal raft error");
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
             if is_first {

@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: what is on disk, and what other managers send.
+//! Entry points for fuzzing: on-disk records, and messages from other managers.
 //!
-//! Each function takes what may have been damaged or forged and panics when a rule
-//! is broken; `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes corrupt or forged input and panics if an invariant is violated; `seeds`
+//! returns valid inputs. Built only with the `fuzzing` feature.
 
 use std::fmt::Debug;
 
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use swarm_identity::DataKey;
 use swarm_proto::v1::Transaction;
 
-use crate::disk;
+use crate::log_database;
 use crate::snapshot::{self, SnapshotFile};
 use crate::types::{
     Command, Entry, LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig, Vote, decode,
@@ -25,20 +25,20 @@ fn sealer() -> Sealer {
     Sealer::new(&DataKey::from_bytes([7; 32]))
 }
 
-/// A record of the log: the first entry's index, then what was sealed. What is read is written
-/// back to the same entries.
+/// Fuzzes a log record: the first entry's index, then the plaintext payload. Parsed entries must
+/// survive a round trip.
 pub fn log_record(data: &[u8]) {
     let Some((first, payload)) = data.split_first_chunk::<8>() else {
         return;
     };
     let first = u64::from_be_bytes(*first);
-    let Ok(entries) = disk::parse_entries(first, payload) else {
+    let Ok(entries) = log_database::parse_entries(first, payload) else {
         return;
     };
     let mut written = Vec::new();
-    for (place, entry) in entries.iter().enumerate() {
-        assert_eq!(entry.log_id().index, first + place as u64);
-        assert!(disk::entry_size(entry) >= 64);
+    for (offset, entry) in entries.iter().enumerate() {
+        assert_eq!(entry.log_id().index, first + offset as u64);
+        assert!(log_database::entry_size(entry) >= 64);
         if let openraft::EntryPayload::Normal(command) = &entry.payload {
             let _ = command.transaction();
         }
@@ -46,15 +46,16 @@ pub fn log_record(data: &[u8]) {
         written.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
         written.extend_from_slice(&bytes);
     }
-    assert_eq!(disk::parse_entries(first, &written), Ok(entries));
+    assert_eq!(log_database::parse_entries(first, &written), Ok(entries));
 }
 
-/// A snapshot file: forged; then with these bytes as its pieces, whole and changed in one place.
+/// Fuzzes snapshot files: first with `data` as a forged file, then with `data` as the content of a
+/// valid file that is read both intact and with one corruption.
 pub fn snapshot_file(data: &[u8]) {
     let sealer = sealer();
-    // Nobody without the key can write one that opens.
+    // A file written without the key must never open.
     assert!(SnapshotFile::open(&sealer, data).is_err());
-    let Some((&[size, place, other], text)) = data.split_first_chunk::<3>() else {
+    let Some((&[size, offset, other], text)) = data.split_first_chunk::<3>() else {
         return;
     };
     let meta = SnapshotMeta {
@@ -71,34 +72,35 @@ pub fn snapshot_file(data: &[u8]) {
     let (found, state) = read(&whole).expect("just written");
     assert_eq!((found, &state[..]), (meta.clone(), text));
     let mut file = whole.clone();
-    let place = usize::from(place) * file.len() / 256;
+    let offset = usize::from(offset) * file.len() / 256;
     match other % 3 {
-        0 => file[place] ^= other | 1,
-        1 => file.truncate(place),
-        // The beginning of the same one, sealed again.
-        _ => file[..=place].copy_from_slice(&again[..=place]),
+        0 => file[offset] ^= other | 1,
+        1 => file.truncate(offset),
+        // Splice in the start of another encryption of the same snapshot.
+        _ => file[..=offset].copy_from_slice(&again[..=offset]),
     }
     assert!(file == whole || file == again || read(&file).is_err());
 }
 
-/// A sealed record, forged; then the same bytes sealed, and opened elsewhere or changed.
+/// Fuzzes sealed records: first with `data` as a forged record, then with `data` sealed and opened
+/// with the wrong associated data or a flipped bit.
 pub fn sealed(data: &[u8]) {
     let sealer = sealer();
     assert!(sealer.open(b"here", data).is_err());
-    let Some((&place, text)) = data.split_first() else {
+    let Some((&offset, text)) = data.split_first() else {
         return;
     };
     let mut record = sealer.seal(b"here", text);
     assert_eq!(record.len(), text.len() + OVERHEAD);
     assert_eq!(sealer.open(b"here", &record).as_deref(), Ok(text));
     assert!(sealer.open(b"there", &record).is_err());
-    let place = usize::from(place) % record.len();
-    record[place] ^= 1 << (text.len() % 8);
+    let offset = usize::from(offset) % record.len();
+    record[offset] ^= 1 << (text.len() % 8);
     assert!(sealer.open(b"here", &record).is_err());
 }
 
-/// A message of another manager: the first byte chooses the kind. What is read is written back
-/// to something that reads the same.
+/// Fuzzes a message from another manager; the first byte selects its type. A parsed message must
+/// survive a round trip.
 pub fn raft_message(data: &[u8]) {
     let Some((&kind, body)) = data.split_first() else {
         return;

@@ -1,16 +1,16 @@
-//! One member's view of its raft group: proposals, reads, leadership, membership.
+//! One member's view of its Raft group: proposals, reads, leadership, membership.
 //!
-//! Whatever a follower is asked for goes to the leader, for as long as it is
-//! certain that nothing has been done yet. Starts no loops of its own; its
-//! owner runs [`Group::watch`] and [`Group::belong`].
+//! A follower forwards requests to the leader, and retries only while it is certain that a request
+//! has had no effect. Starts no loops; the owner runs [`Group::watch`] and
+//! [`Group::maintain_membership`].
 
-pub(crate) mod answers;
+pub(crate) mod responses;
 pub(crate) mod join;
-mod lead;
+mod leadership;
 mod members;
 mod propose;
 mod read;
-pub(crate) mod rounds;
+pub(crate) mod read_rounds;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,35 +26,35 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::answers::NotHere;
-use self::rounds::ReadRounds;
+use self::responses::LocalError;
+use self::read_rounds::ReadRounds;
 use crate::error::FatalReporter;
 use crate::proposals::Proposals;
 use crate::state_machine::StateMachine;
 use crate::timing::RaftTiming;
 use crate::transport::Pool;
 use crate::types::{LogId, TypeConfig};
-use crate::weight::{Due, Scales};
+use crate::snapshot_policy::{SnapshotThresholds, LogMeter};
 
-/// How far a member is.
+/// A member's position in the Raft protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// The newest term that it has a vote of which it says is durable.
+    /// The term of the latest vote that the member reports as durable.
     pub voted_term: u64,
-    /// The last entry of its log, durable or not.
+    /// Index of the last log entry, durable or not.
     pub last_index: u64,
-    /// The last entry that it knows to be committed.
+    /// Index of the last entry known to be committed.
     pub committed: u64,
-    /// The entry that says who the members are now ([`Consensus::members`]).
+    /// Index of the entry that holds the current membership ([`Consensus::members`]).
     pub membership: u64,
 }
 
-/// Waits between attempts grow from the first to the second.
+/// Initial and maximum delay between retries.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(400));
 
 pub(crate) type Core = Raft<TypeConfig, StateMachine>;
 
-/// What all parts of a running member share.
+/// The state shared by all parts of a running member.
 pub(crate) struct Group {
     pub(crate) raft: Core,
     pub(crate) raft_id: u64,
@@ -63,54 +63,54 @@ pub(crate) struct Group {
     pub(crate) addr: String,
     pub(crate) dir: PathBuf,
     pub(crate) timing: RaftTiming,
-    /// The number of entries is the cluster's to say, if it does.
-    pub(crate) snapshot_due: Due,
-    /// What was applied.
-    pub(crate) scales: Arc<Mutex<Scales>>,
+    /// Snapshot thresholds. The cluster spec can override the number of entries.
+    pub(crate) snapshot_thresholds: SnapshotThresholds,
+    /// Totals of the applied entries.
+    pub(crate) meter: Arc<Mutex<LogMeter>>,
     pub(crate) store: Arc<Store>,
     pub(crate) applied: watch::Receiver<Option<LogId>>,
     pub(crate) pool: Pool,
     pub(crate) leadership: watch::Sender<Leadership>,
-    /// Whether this member is in: `None` until that is known, then the refusal if it is refused.
-    pub(crate) entered: watch::Sender<Option<Result<(), String>>>,
-    /// Set when the group has taken this member out for good, with the leader's words.
+    /// The result of joining the group: `None` while unknown, an error message if rejected.
+    pub(crate) join_result: watch::Sender<Option<Result<(), String>>>,
+    /// The leader's reason, set once this member has been permanently removed from the group.
     pub(crate) expelled: watch::Sender<Option<String>>,
-    /// This member is on its way out of the group, and asks no more whether it is in.
+    /// Cancelled when this member starts to leave the group, which stops its membership checks.
     pub(crate) leaving: CancellationToken,
-    /// When this member last heard a leader.
-    pub(crate) heard: Mutex<Instant>,
-    /// This member's proposals whose fate is not known yet.
+    /// The time of the last contact with a leader.
+    pub(crate) last_leader_contact: Mutex<Instant>,
+    /// This member's proposals whose result is not known yet.
     pub(crate) proposals: Arc<Proposals>,
-    /// Reads that have asked for an index.
+    /// Reads that are waiting for a read index.
     pub(crate) reads: Arc<ReadRounds>,
-    /// Membership changes one at a time.
-    pub(crate) one_change: Semaphore,
+    /// Serialises membership changes.
+    pub(crate) membership_lock: Semaphore,
     pub(crate) stop: CancellationToken,
     pub(crate) fatal: FatalReporter,
 }
 
-/// Waits between attempts: a little longer each time, or until something changes.
-struct Attempts {
-    give_up: Instant,
+/// Exponential backoff with a deadline.
+struct Backoff {
+    deadline: Instant,
     wait: Duration,
 }
 
-impl Attempts {
-    fn new(patience: Duration) -> Self {
+impl Backoff {
+    fn new(timeout: Duration) -> Self {
         Self {
-            give_up: Instant::now() + patience,
+            deadline: Instant::now() + timeout,
             wait: BACKOFF.0,
         }
     }
 
-    fn over(&self) -> bool {
-        Instant::now() >= self.give_up
+    fn is_expired(&self) -> bool {
+        Instant::now() >= self.deadline
     }
 
     fn next_wait(&mut self) -> Duration {
         let wait = self.wait;
         self.wait = (wait * 2).min(BACKOFF.1);
-        // Several who wait for the same leader need not all come at once.
+        // Jitter, so that requests waiting for the same leader do not retry at once.
         wait.mul_f64(rand::random_range(0.5..1.5))
     }
 }
@@ -120,7 +120,7 @@ impl Group {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Waits a little, or until leadership changes; false when this member stops.
+    /// Sleeps for `wait` or until leadership changes. Returns false if this member is stopping.
     async fn pause(&self, wait: Duration) -> bool {
         let mut leadership = self.leadership.subscribe();
         tokio::select! {
@@ -130,8 +130,8 @@ impl Group {
         }
     }
 
-    /// Returns when another manager than the one at `addr` has begun to lead.
-    async fn led_elsewhere(&self, addr: &str) {
+    /// Waits until a manager other than the one at `addr` becomes leader.
+    async fn wait_for_other_leader(&self, addr: &str) {
         let mut leadership = self.leadership.subscribe();
         while leadership.changed().await.is_ok() {
             let now = leadership.borrow_and_update();
@@ -146,8 +146,8 @@ impl Group {
         std::future::pending().await
     }
 
-    fn elsewhere<E>(&self, forward: ForwardToLeader<TypeConfig>) -> NotHere<E> {
+    fn not_leader<E>(&self, forward: ForwardToLeader<TypeConfig>) -> LocalError<E> {
         let other = forward.leader_id.is_some_and(|id| id != self.raft_id);
-        NotHere::Elsewhere(forward.leader_node.filter(|_| other).map(|node| node.addr))
+        LocalError::NotLeader(forward.leader_node.filter(|_| other).map(|node| node.addr))
     }
 }

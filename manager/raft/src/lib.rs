@@ -1,18 +1,18 @@
 //! Consensus and disk: openraft on sled, snapshots, transport, membership.
 //!
-//! [`RaftNode`] is the real [`swarm_store::Consensus`]. Everything of openraft
-//! stays in this crate. Log, snapshots and the member's ID live in one directory
-//! of the [`swarm_disk::Disk`] that is given, encrypted; what cannot be read as it was written keeps the
-//! manager from starting.
+//! [`RaftNode`] is the production [`swarm_store::Consensus`]. No other crate uses openraft. The
+//! log, the snapshots and the member's Raft ID are stored encrypted in one directory of a
+//! [`swarm_disk::Disk`]. Corruption in any of them prevents the manager from starting.
 
-mod disk;
+mod config;
 mod epoch;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group;
 mod log;
-mod member;
+mod log_database;
+mod member_file;
 mod node;
 mod proposals;
 mod runtime;
@@ -22,12 +22,13 @@ mod state_machine;
 mod timing;
 mod transport;
 mod types;
-mod weight;
+mod snapshot_policy;
 
+pub use config::RaftConfig;
 pub use epoch::{found, salvage};
 pub use error::{DiskError, RaftFatal, StartError};
 pub use group::Progress;
-pub use node::{RaftConfig, RaftNode};
+pub use node::RaftNode;
 pub use service::RaftService;
 pub use swarm_disk::Threads;
 pub use timing::RaftTiming;

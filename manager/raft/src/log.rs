@@ -1,12 +1,11 @@
-//! openraft's log storage: a queue to one writer, and the newest entries in memory.
+//! openraft's log storage: a queue to a single writer, and a cache of the latest entries.
 //!
-//! The raft core never waits for the disk but for votes: appends are handed to
-//! the writer, which drains all that is pending, writes it, syncs once, and then
-//! completes the callbacks in order (group commit). What is not written yet is
-//! read from memory, the rest from disk, away from the core. After the first
-//! failed write nothing is acknowledged any more; the owner learns it through
-//! the fatal channel. Starts the writer (a thread of its own,
-//! where [`Threads`] says so), which ends with the last handle.
+//! The Raft core does not wait for appends to reach the disk. The writer drains its queue, writes
+//! all jobs, syncs once, and then completes the callbacks in order (group commit). Unwritten
+//! entries are read from memory, and older ones from disk, off the core's threads. After a failed
+//! write nothing is acknowledged any more, and the failure is reported on the fatal channel.
+//!
+//! Starts the writer as [`Threads`] selects; it ends when the last handle is dropped.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -21,14 +20,14 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use swarm_disk::{Blocking, Started, Threads};
+use swarm_disk::{Blocking, WorkerHandle, Threads};
 use swarm_identity::DataKey;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use swarm_proto::errors::chain;
 use swarm_proto::museum::Bug;
 
-use crate::disk::{LogDatabase, Mark, Recovered, entry_size};
+use crate::log_database::{LogDatabase, Mark, Recovered, entry_size};
 use crate::error::{DiskError, FatalReporter};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use swarm_identity::seal::Sealer;
@@ -37,11 +36,11 @@ use swarm_identity::seal::Sealer;
 const TAIL_ENTRIES: usize = 20_000;
 /// Bytes of entries kept in memory for replication.
 const TAIL_BYTES: usize = 32 << 20;
-/// Bytes of entries that may wait for the disk, in KiB; more makes the core wait.
+/// Maximum size of the entries waiting to be written, in KiB. Beyond that, the core waits.
 const PENDING_KIB: u32 = 64 << 10;
-/// Jobs that may wait for the writer. Appends come in batches, so this is plenty.
+/// Capacity of the writer's job queue. Appends come in batches, so this is plenty.
 const QUEUE: usize = 1024;
-/// Bytes of entries after which one append message is full.
+/// Size in bytes at which an append message takes no further entries.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// The log of one member.
@@ -52,16 +51,16 @@ pub struct LogStore {
 
 struct LogInner {
     disk: Arc<LogDatabase>,
-    known: Arc<Mutex<KnownLog>>,
+    known: Arc<Mutex<LogCache>>,
     queue: mpsc::Sender<Job>,
     pending: Arc<Semaphore>,
-    /// Where reads from disk run.
+    /// The executor for disk reads.
     blocking: Blocking,
 }
 
-/// What is known of the log without reading it.
+/// The in-memory state of the log.
 #[derive(Default)]
-struct KnownLog {
+struct LogCache {
     purged: Option<LogId>,
     last: Option<LogId>,
     vote: Option<Vote>,
@@ -73,7 +72,7 @@ struct KnownLog {
     written: u64,
 }
 
-impl KnownLog {
+impl LogCache {
     fn push(&mut self, entry: Entry) {
         self.last = Some(entry.log_id());
         self.tail_bytes += entry_size(&entry);
@@ -101,7 +100,7 @@ impl KnownLog {
             self.tail.pop_back();
         }
         self.written = self.written.min(next);
-        // Nothing beyond the end is made up, and what is purged stays the floor.
+        // Never extend the log, and never move its end below the purged entry.
         if self.last > keep {
             self.last = keep.max(self.purged);
         }
@@ -128,13 +127,13 @@ enum Job {
     Vote(Vote, oneshot::Sender<io::Result<()>>),
     Committed(Option<LogId>),
     Truncate(Option<LogId>, oneshot::Sender<io::Result<()>>),
-    /// Up to this one, where the log ends at that index.
+    /// Purges up to this entry. The second field is the log's last index.
     Purge(LogId, u64),
     Close,
 }
 
-/// Says where a log ends, and does not keep its files open.
-pub(crate) struct LogEnd(Arc<Mutex<KnownLog>>);
+/// A handle to the log's last entry ID that does not keep the log's files open.
+pub(crate) struct LogEnd(Arc<Mutex<LogCache>>);
 
 impl LogEnd {
     pub(crate) fn get(&self) -> Option<LogId> {
@@ -142,25 +141,25 @@ impl LogEnd {
     }
 }
 
-/// The writer's end of a log: ends with the log, and can be waited for.
-pub(crate) struct WriterEnd {
+/// A handle to stop and join the log writer. It does not keep the writer alive.
+pub(crate) struct WriterHandle {
     queue: mpsc::WeakSender<Job>,
-    worker: Started,
+    worker: WorkerHandle,
 }
 
-impl WriterEnd {
-    /// Ends the writer where it is, as a crash would.
+impl WriterHandle {
+    /// Aborts the writer, like a crash.
     #[cfg(test)]
     pub(crate) fn kill(self) {
-        if let Started::Task(task) = self.worker {
+        if let WorkerHandle::Task(task) = self.worker {
             task.abort();
         }
     }
 
-    /// Lets the writer finish what is queued, and returns when it has ended.
+    /// Lets the writer finish its queued jobs, and waits for it to end.
     pub(crate) async fn close(self) {
         if let Some(queue) = self.queue.upgrade() {
-            // An error means that it has ended already.
+            // An error means that the writer has already ended.
             let _ = queue.send(Job::Close).await;
         }
         if !self.worker.ended().await {
@@ -173,7 +172,7 @@ impl LogStore {
     /// Opens or creates the log in `dir` and starts its writer. Waits for the disk.
     ///
     /// # Errors
-    /// The log cannot be read, or is damaged: the message names file and key.
+    /// Fails if the log is unreadable or damaged. The error names the file and the key.
     pub(crate) async fn open(
         host: Arc<dyn swarm_disk::Disk>,
         dir: &Path,
@@ -181,7 +180,7 @@ impl LogStore {
         threads: Threads,
         blocking: Blocking,
         fatal: FatalReporter,
-    ) -> Result<(Self, WriterEnd), DiskError> {
+    ) -> Result<(Self, WriterHandle), DiskError> {
         let (disk, found) = LogDatabase::open(host, dir, Sealer::new(key)).await?;
         Self::start(disk, found, threads, blocking, fatal)
     }
@@ -192,15 +191,15 @@ impl LogStore {
         threads: Threads,
         blocking: Blocking,
         fatal: FatalReporter,
-    ) -> Result<(Self, WriterEnd), DiskError> {
+    ) -> Result<(Self, WriterHandle), DiskError> {
         let disk = Arc::new(disk);
-        let known = Arc::new(Mutex::new(KnownLog {
+        let known = Arc::new(Mutex::new(LogCache {
             purged: found.purged,
             last: found.last,
             vote: found.vote,
             committed: found.committed,
             written: found.last.map_or(0, |id| id.index + 1),
-            ..KnownLog::default()
+            ..LogCache::default()
         }));
         let (queue, jobs) = mpsc::channel(QUEUE);
         let writer = DiskWriter {
@@ -214,13 +213,13 @@ impl LogStore {
         };
         let worker = threads
             .start("raft-log", async move {
-                if threads == Threads::Own {
+                if threads == Threads::Dedicated {
                     crate::runtime::raise_priority();
                 }
                 writer.run(jobs).await;
             })
             .map_err(|e| DiskError::io("start the writer of", disk.path(), e))?;
-        let writer = WriterEnd {
+        let writer = WriterHandle {
             queue: queue.downgrade(),
             worker,
         };
@@ -243,7 +242,7 @@ impl LogStore {
         LogEnd(Arc::clone(&self.shared.known))
     }
 
-    /// The last entry that has been purged.
+    /// Returns the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogId> {
         self.shared.known.lock().purged
     }
@@ -287,8 +286,8 @@ impl LogStore {
             .run(async move { disk.read(range, max_bytes) })
             .await
             .map_err(io::Error::other)??;
-        // A limited read may return less: what is on disk is enough then, and whether
-        // the limit has cut it short does not matter.
+        // A limited read may return fewer entries, so the entries from disk suffice. Appending the
+        // cached entries could leave a gap if the limit cut the disk read short.
         if entries.is_empty() || max_bytes == usize::MAX {
             entries.append(&mut in_memory);
         }
@@ -402,8 +401,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let (done, truncated) = oneshot::channel();
         self.enqueue(Job::Truncate(last_log_id, done)).await?;
-        // Only after the writer has passed all earlier appends: from then on what
-        // it has written is what remains.
+        // Truncate the cache only after the writer has processed all earlier appends, so that the
+        // cache and the disk agree.
         truncated.await.map_err(|_| closed())??;
         self.shared.known.lock().truncate_after(last_log_id);
         Ok(())
@@ -416,17 +415,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             known.purge(log_id);
             last
         };
-        // Not waited for: a purge that is lost in a crash is done again.
+        // No need to wait: a purge that is lost in a crash is repeated.
         self.enqueue(Job::Purge(log_id, last)).await
     }
 }
 
-/// The one that writes.
+/// The single writer of the log.
 struct DiskWriter {
     disk: Arc<LogDatabase>,
-    known: Arc<Mutex<KnownLog>>,
+    known: Arc<Mutex<LogCache>>,
     fatal: FatalReporter,
-    /// What is written; durable after each batch.
+    /// The last written entry; durable after each batch.
     last: Option<LogId>,
     purged: Option<LogId>,
     durable_term: u64,
@@ -474,7 +473,7 @@ impl DiskWriter {
             };
             match job {
                 Job::Append { done, .. } => done.io_completed(result),
-                // Whoever waited is gone: the core has stopped.
+                // A dropped receiver means that the core has stopped.
                 Job::Vote(_, done) | Job::Truncate(_, done) => drop(done.send(result)),
                 Job::Committed(_) | Job::Purge(..) | Job::Close => {}
             }

@@ -1,21 +1,18 @@
-//! A manager's member of the raft group: made, started again, joined, stopped.
+//! The lifecycle of a manager's Raft member: bootstrap, restart, join and shutdown.
 //!
-//! The core, its timers and its connections run on a runtime of their own with
-//! raised priority; files are read and written by the log's writer thread and on
-//! the caller's blocking threads (but see [`Threads::Callers`]). Starts the watch, and the loop that
-//! sees to it that this member is in the group; [`RaftNode::shutdown`] joins both.
+//! The core, its timers and its connections run on a dedicated runtime with raised priority. File
+//! I/O runs on the log's writer thread and on the caller's blocking threads (but see
+//! [`swarm_disk::Threads::CallerRuntime`]). Starts two loops, which watch leadership and maintain
+//! this member's membership; [`RaftNode::shutdown`] joins both.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
-use swarm_disk::{Blocking, Disk, SystemDisk, Threads};
-use swarm_identity::{DataKey, Identity};
-use swarm_proto::defaults::SNAPSHOT_INTERVAL;
+use swarm_disk::{Blocking, Disk};
 use swarm_proto::museum::Bug;
 use swarm_proto::v1::raft_server::RaftServer;
 use swarm_proto::v1::store_action::Action;
@@ -29,121 +26,27 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::config::RaftConfig;
 use crate::error::{DiskError, FatalReporter, RaftFatal, StartError};
-use crate::group::answers::{allocation, hopeless};
+use crate::group::responses::{allocation, is_permanent};
 use crate::group::join::join_at;
 use crate::group::{Core, Group, Progress};
-use crate::log::{LogEnd, LogStore, WriterEnd};
-use crate::member::{self, Membership};
+use crate::log::{LogEnd, LogStore, WriterHandle};
+use crate::member_file::{self, MemberFile};
 use crate::runtime::RaftRuntime;
 use crate::service::RaftService;
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
-use crate::timing::RaftTiming;
 use crate::timing::{
-    FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, STALLED_AFTER, UNREACHED_MAX,
+    FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, UNREACHABLE_AFTER,
 };
-use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, Repeats, leader_hint};
+use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, leader_hint};
 use crate::types::Peer;
-use crate::weight::{Due, Scales};
+use crate::snapshot_policy::{SnapshotThresholds, LogMeter};
 use swarm_identity::seal::Sealer;
 
-/// Raft ID of the manager that makes the cluster.
+/// Raft ID of the manager that creates the cluster.
 const FIRST: u64 = 1;
-/// Entries kept behind a snapshot for followers that are a little behind.
-const KEPT_ENTRIES: u64 = 2_000;
-/// But no more bytes of them than this, or what one entry has.
-const KEPT_BYTES: u64 = 64 << 20;
-/// Bytes of the log after which a snapshot is due, and changes to objects, which take about a second.
-const SNAPSHOT_BYTES: u64 = 64 << 20;
-const SNAPSHOT_CHANGES: u64 = 100_000;
-
-/// What a member is started with.
-#[derive(Clone, Debug)]
-pub struct RaftConfig {
-    /// Where log, snapshots and raft ID are kept; nobody else's directory.
-    pub dir: PathBuf,
-    /// host:port at which other managers reach this one's API.
-    pub addr: String,
-    /// This node's identity: a manager's.
-    pub identity: Arc<Identity>,
-    /// What log and snapshots are encrypted with.
-    pub data_key: DataKey,
-    /// Heartbeats and elections; the same on all managers.
-    pub timing: RaftTiming,
-    /// Log entries between two snapshots, when the cluster's spec does not say. Above 0.
-    pub snapshot_interval: u64,
-    /// Bytes of them after which one is due before, unless the last snapshot was larger.
-    pub snapshot_bytes: u64,
-    /// Changes after which one is due before, unless there are more objects.
-    pub snapshot_changes: u64,
-    /// Entries kept behind a snapshot…
-    pub kept_entries: u64,
-    /// …if they have no more bytes.
-    pub kept_bytes: u64,
-    /// How long a member that is sent entries or a snapshot may take nothing of it before it is given up.
-    /// A MiB must get through in that time.
-    pub stall: Duration,
-    /// What `dir` is on.
-    pub disk: Arc<dyn Disk>,
-    /// Where consensus runs and the disk is waited for.
-    pub threads: Threads,
-    /// Messages that are sent twice: none, but in simulations.
-    pub repeats: Option<Repeats>,
-}
-
-impl RaftConfig {
-    /// With default timing and limits, on the machine's disk, with threads of its own.
-    #[must_use]
-    pub fn new(
-        dir: impl Into<PathBuf>,
-        addr: impl Into<String>,
-        identity: Arc<Identity>,
-        data_key: DataKey,
-    ) -> Self {
-        Self {
-            dir: dir.into(),
-            addr: addr.into(),
-            identity,
-            data_key,
-            timing: RaftTiming::default(),
-            snapshot_interval: SNAPSHOT_INTERVAL,
-            snapshot_bytes: SNAPSHOT_BYTES,
-            snapshot_changes: SNAPSHOT_CHANGES,
-            kept_entries: KEPT_ENTRIES,
-            kept_bytes: KEPT_BYTES,
-            stall: STALLED_AFTER,
-            disk: SystemDisk::shared(),
-            threads: Threads::default(),
-            repeats: None,
-        }
-    }
-
-    fn core(&self) -> Result<Config, StartError> {
-        let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        if self.snapshot_interval == 0 {
-            return Err(StartError::Config("the snapshot interval is 0".into()));
-        }
-        Config {
-            cluster_name: self.identity.cluster_id().to_string(),
-            heartbeat_interval: ms(self.timing.heartbeat),
-            election_timeout_min: ms(self.timing.election_min),
-            election_timeout_max: ms(self.timing.election_max),
-            enable_pre_vote: Some(true),
-            // A leader that comes back is elected like everyone else.
-            enable_leader_restore: Some(false),
-            // The watch asks for them: the interval is the cluster's and may change.
-            snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: self.kept_entries,
-            replication_lag_threshold: self.snapshot_interval.saturating_add(self.kept_entries),
-            max_payload_entries: 1024,
-            backoff: "50ms 100ms 200ms ...400ms".into(),
-            ..Config::default()
-        }
-        .validate()
-        .map_err(|error| StartError::Config(error.to_string()))
-    }
-}
 
 /// A running member of the raft group. Dropping it without
 /// [`RaftNode::shutdown`] is like a crash: nothing acknowledged is lost.
@@ -151,7 +54,7 @@ pub struct RaftNode {
     group: Arc<Group>,
     runtime: Handle,
     tasks: TaskTracker,
-    running: Mutex<Option<(RaftRuntime, WriterEnd)>>,
+    running: Mutex<Option<(RaftRuntime, WriterHandle)>>,
     snapshots: Snapshots,
     log_end: LogEnd,
 }
@@ -162,21 +65,21 @@ impl std::fmt::Debug for RaftNode {
     }
 }
 
-// The futures of this type are boxed: one is compiled by the crate that polls it, and with it all of
-// openraft, which is to be compiled here only.
+// The futures are boxed because the crate that polls an unboxed future also compiles it, which
+// would compile all of openraft again outside this crate.
 impl RaftNode {
-    /// Makes a new group of one and commits its first transaction, which has to
-    /// create the cluster and this manager's node; this member's raft ID is added to it.
+    /// Creates a single-member group and commits its first transaction, which must create the
+    /// cluster and this manager's node. The allocation of this member's Raft ID is added to it.
     ///
     /// # Errors
-    /// The directory is taken or cannot be written, or the transaction is refused.
+    /// Fails if the directory is in use or cannot be written, or if the transaction is rejected.
     pub fn bootstrap(
         config: RaftConfig,
         mut first: Transaction,
     ) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
         Box::pin(async move {
             let sealer = Sealer::new(&config.data_key);
-            member::prepare(&*config.disk, &config.dir)?;
+            member_file::prepare(&*config.disk, &config.dir)?;
             let member = membership(&config, FIRST, Vec::new());
             let node = Self::launch(config.clone(), &member).await?;
             let me = Peer {
@@ -192,7 +95,7 @@ impl RaftNode {
             let leads = leadership.wait_for(|leadership| leadership.is_leader);
             match tokio::time::timeout(FIRST_LEAD_MAX, leads).await {
                 Ok(Ok(_)) => {}
-                _ => return Err(StartError::Core("it does not lead its group of one".into())),
+                _ => return Err(StartError::Core("the first manager did not become leader".into())),
             }
             let has_id =
                 |action: &Option<Action>| matches!(action, Some(Action::AllocateRaftId(_)));
@@ -205,23 +108,23 @@ impl RaftNode {
                 node.shutdown().await;
                 return Err(StartError::Bootstrap(error));
             }
-            // From here on this is a member: a crash before leaves nothing that counts.
-            member::save(&*config.disk, &config.dir, &sealer, &member).await?;
-            node.belong(Vec::new());
+            // The member exists once this file does. After an earlier crash, bootstrap starts over.
+            member_file::save(&*config.disk, &config.dir, &sealer, &member).await?;
+            node.maintain_membership(Vec::new());
             Ok(node)
         })
     }
 
-    /// Starts the member that is in the directory. If its joining was cut short, or
-    /// its address has changed, it goes on from there in the background.
+    /// Starts the member stored in the directory. An interrupted join or an address change is
+    /// completed in the background.
     ///
     /// # Errors
-    /// The directory is empty, another node's, or damaged.
+    /// Fails if the directory is empty, belongs to another node, or is damaged.
     pub fn start(config: RaftConfig) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
         Box::pin(async move {
             let sealer = Sealer::new(&config.data_key);
             let identity = config.identity.peer();
-            let member = member::expect(
+            let member = member_file::expect(
                 &*config.disk,
                 &config.dir,
                 &sealer,
@@ -229,48 +132,47 @@ impl RaftNode {
                 &identity.node_id,
             )?;
             let node = Self::launch(config, &member).await?;
-            node.belong(member.remotes);
+            node.maintain_membership(member.remotes);
             Ok(node)
         })
     }
 
-    /// Joins the group that the managers at `remotes` belong to: gets a raft ID,
-    /// starts, and is made a voter once it has caught up. Returns when it has
-    /// started: from then on [`RaftNode::service`] must be reachable at the
-    /// configured address; see [`RaftNode::joined`].
+    /// Joins the group of the managers at `remotes`: obtains a Raft ID, starts, and becomes a voter
+    /// after catching up. Returns once started; from then on [`RaftNode::service`] must be
+    /// reachable at the configured address. See also [`RaftNode::joined`].
     ///
     /// # Errors
-    /// The directory is taken or cannot be written, or no manager gives it an ID.
+    /// Fails if the directory is in use or cannot be written, or if no manager allocates a Raft ID.
     pub fn join(
         config: RaftConfig,
         remotes: Vec<String>,
     ) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
         Box::pin(async move {
-            member::prepare(&*config.disk, &config.dir)?;
+            member_file::prepare(&*config.disk, &config.dir)?;
             if Bug::OldRaftId.is_back() {
                 let (disk, sealer) = (&*config.disk, Sealer::new(&config.data_key));
                 let node_id = config.identity.peer().node_id.to_string();
-                if let Some(member) = member::before(disk, &config.dir, &sealer, &node_id) {
-                    member::save(disk, &config.dir, &sealer, &member).await?;
+                if let Some(member) = member_file::before(disk, &config.dir, &sealer, &node_id) {
+                    member_file::save(disk, &config.dir, &sealer, &member).await?;
                     let node = Self::launch(config, &member).await?;
-                    node.belong(remotes);
+                    node.maintain_membership(remotes);
                     return Ok(node);
                 }
             }
-            let (raft_id, known) = ask_for_id(&config, &remotes).await?;
+            let (raft_id, known) = request_raft_id(&config, &remotes).await?;
             let mut all: BTreeSet<String> = remotes.into_iter().chain(known).collect();
             all.remove(&config.addr);
             let member = membership(&config, raft_id, all.into_iter().collect());
-            // Before anything is acknowledged under this ID.
+            // Persist the Raft ID before acknowledging anything under it.
             let sealer = Sealer::new(&config.data_key);
-            member::save(&*config.disk, &config.dir, &sealer, &member).await?;
+            member_file::save(&*config.disk, &config.dir, &sealer, &member).await?;
             let node = Self::launch(config, &member).await?;
-            node.belong(member.remotes);
+            node.maintain_membership(member.remotes);
             Ok(node)
         })
     }
 
-    async fn launch(config: RaftConfig, member: &Membership) -> Result<Arc<Self>, StartError> {
+    async fn launch(config: RaftConfig, member: &MemberFile) -> Result<Arc<Self>, StartError> {
         let core_config = Arc::new(config.core()?);
         let fatal = FatalReporter::new();
         let blocking = config.threads.blocking();
@@ -290,7 +192,7 @@ impl RaftNode {
             entries_timeout: (config.timing.election_max * 4).max(Duration::from_secs(2)),
         };
         let (store, applied) = (machine.store().clone(), machine.applied());
-        let (scales, snapshots) = (machine.scales(), machine.snapshots());
+        let (meter, snapshots) = (machine.meter(), machine.snapshots());
         let proposals = machine.proposals();
         let raft_id = member.raft_id;
         let log_end = log.end();
@@ -309,23 +211,23 @@ impl RaftNode {
             addr: config.addr,
             dir: config.dir,
             timing: config.timing,
-            snapshot_due: Due {
+            snapshot_thresholds: SnapshotThresholds {
                 entries: config.snapshot_interval,
                 bytes: config.snapshot_bytes,
                 changes: config.snapshot_changes,
             },
-            scales,
+            meter,
             store,
             applied,
             pool,
             leadership: watch::Sender::default(),
-            entered: watch::Sender::default(),
+            join_result: watch::Sender::default(),
             expelled: watch::Sender::default(),
             leaving: CancellationToken::new(),
-            heard: Mutex::new(Instant::now()),
+            last_leader_contact: Mutex::new(Instant::now()),
             proposals,
             reads: Arc::default(),
-            one_change: Semaphore::new(1),
+            membership_lock: Semaphore::new(1),
             stop: CancellationToken::new(),
             fatal,
         });
@@ -341,44 +243,45 @@ impl RaftNode {
         }))
     }
 
-    fn belong(&self, remotes: Vec<String>) {
+    fn maintain_membership(&self, remotes: Vec<String>) {
         if let Some((runtime, _)) = &*self.running.lock() {
-            let belonging = self.group.clone().belong(remotes);
-            self.tasks.spawn_on(belonging, runtime.handle());
+            let maintaining = self.group.clone().maintain_membership(remotes);
+            self.tasks.spawn_on(maintaining, runtime.handle());
         }
     }
 
-    /// Whether the directory holds a member, to be started with [`RaftNode::start`].
+    /// Returns whether the directory holds a member that [`RaftNode::start`] can start.
     #[must_use]
     pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
-        disk.exists(&member::path(dir))
+        disk.exists(&member_file::path(dir))
     }
 
-    /// Has this member taken out of the group; a leader hands leadership over first.
+    /// Removes this member from the group. A leader transfers leadership first.
     ///
     /// # Errors
-    /// It is the last one, the group would lose its quorum, or no leader answers.
+    /// Fails if this is the last member, the group would lose its quorum, or no leader responds.
     pub fn leave(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             self.group.leaving.cancel();
             if self.group.raft.is_leader() {
                 self.group.remove_member(self.group.raft_id).await
             } else {
-                self.group.ask_to_leave().await
+                self.group.request_removal().await
             }
         })
     }
 
-    /// Returns when this member is a voter under its configured address.
+    /// Waits until this member is a voter with its configured address.
     ///
     /// # Errors
-    /// The group does not take it in, no leader has reached it for a minute, or it is stopping.
+    /// Fails if the group rejects the member, no leader contacts it for a minute, or it is
+    /// stopping.
     pub fn joined(&self) -> BoxFuture<'_, Result<(), StartError>> {
         Box::pin(async move {
-            let mut entered = self.group.entered.subscribe();
+            let mut join_result = self.group.join_result.subscribe();
             let unreached = async {
-                let silence = || self.group.heard.lock().elapsed();
-                while let Some(left) = UNREACHED_MAX
+                let silence = || self.group.last_leader_contact.lock().elapsed();
+                while let Some(left) = UNREACHABLE_AFTER
                     .checked_sub(silence())
                     .filter(|d| !d.is_zero())
                 {
@@ -388,10 +291,10 @@ impl RaftNode {
             let result = tokio::select! {
                 () = self.group.stop.cancelled() => None,
                 () = unreached => Some(Err(format!(
-                    "no manager has reached this one at {} for {UNREACHED_MAX:?}: is that port open to them?",
+                    "no manager has reached this one at {} for {UNREACHABLE_AFTER:?}: is that port open to them?",
                     self.group.addr
                 ))),
-                result = entered.wait_for(Option::is_some) => {
+                result = join_result.wait_for(Option::is_some) => {
                     result.ok().and_then(|result| result.clone())
                 }
             };
@@ -401,20 +304,20 @@ impl RaftNode {
         })
     }
 
-    /// Why this member is none any more, once the group has taken it out for good: its directory
-    /// is of no use then, and its node can only join again, as another member. Being cut off, or
-    /// the others being down, is no reason.
+    /// Returns a receiver that holds the reason once this member is permanently removed from the
+    /// group. Its directory is then useless, and the node can only rejoin with a new Raft ID. A
+    /// network partition or an outage of the other managers never sets it.
     #[must_use]
     pub fn expelled(&self) -> watch::Receiver<Option<String>> {
         self.group.expelled.subscribe()
     }
 
-    /// Somebody has found out that this member is none any more: see [`RaftNode::expelled`].
+    /// Marks this member as removed, if the caller found that out: see [`RaftNode::expelled`].
     pub fn expel(&self, reason: String) {
         self.group.expelled.send_replace(Some(reason));
     }
 
-    /// The gRPC service, to be served at the configured address.
+    /// Returns the gRPC service, which must be served at the configured address.
     #[must_use]
     pub fn service(&self) -> RaftServer<RaftService> {
         RaftServer::new(RaftService::new(self.group.clone()))
@@ -422,31 +325,32 @@ impl RaftNode {
             .max_encoding_message_size(RAFT_MESSAGE_MAX)
     }
 
-    /// Raft's own runtime, where urgent connections are to be served: ends with the member.
+    /// Returns Raft's runtime, which should serve urgent connections. It ends with the member.
     #[must_use]
     pub fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
-    /// This member's raft ID.
+    /// Returns this member's Raft ID.
     #[must_use]
     pub fn raft_id(&self) -> u64 {
         self.group.raft_id
     }
 
-    /// How far this member is, for whoever watches it from outside.
+    /// Returns this member's vote and log positions, for monitoring and tests.
     #[must_use]
     pub fn progress(&self) -> Progress {
         self.group.progress()
     }
 
-    /// Whether it has heard a leader lately, or leads and has heard a quorum. Who led last is remembered for longer.
+    /// Returns whether this member had recent contact with a leader or, as leader, with a quorum.
+    /// [`Consensus::leadership`] keeps reporting the last leader for longer.
     #[must_use]
     pub fn has_leader(&self) -> bool {
-        self.group.leadership.borrow().leader.is_some() && !self.group.in_doubt()
+        self.group.leadership.borrow().leader.is_some() && !self.group.has_lost_leader_contact()
     }
 
-    /// Term and index of the last entry of its log. Of two members, the one with the greater pair has more.
+    /// Returns the term and index of the last log entry. A greater pair means a more recent log.
     #[must_use]
     pub fn last_entry(&self) -> (u64, u64) {
         self.log_end
@@ -454,25 +358,25 @@ impl RaftNode {
             .map_or((0, 0), |id| (id.leader_id.term, id.index))
     }
 
-    /// Leader: the last entry that this member of the group is known to have.
+    /// Returns the last log index replicated to a member. Known only on the leader.
     #[must_use]
     pub fn matched(&self, raft_id: u64) -> Option<u64> {
         self.group.matched(raft_id)
     }
 
-    /// The failure after which this member cannot go on, once there is one:
-    /// nothing is acknowledged any more, and the process has to end.
+    /// Returns a receiver for the first fatal failure. After such a failure nothing is
+    /// acknowledged, and the process must exit.
     #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<RaftFatal>> {
         self.group.fatal.subscribe()
     }
 
-    /// Hands leadership over if this member has it, stops, and returns when all
-    /// is on disk. Reads of the store go on working.
+    /// Transfers leadership if this member leads, stops, and waits until all data is on disk. The
+    /// store remains readable.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.group.raft.is_leader()
-                && let Err(error) = self.group.hand_over().await
+                && let Err(error) = self.group.transfer_leadership().await
             {
                 tracing::debug!(%error, "stopping as leader");
             }
@@ -498,9 +402,9 @@ impl Drop for RaftNode {
     }
 }
 
-pub(crate) fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>) -> Membership {
+pub(crate) fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>) -> MemberFile {
     let identity = config.identity.peer();
-    Membership {
+    MemberFile {
         cluster_id: identity.cluster_id.to_string(),
         node_id: identity.node_id.to_string(),
         raft_id,
@@ -508,19 +412,19 @@ pub(crate) fn membership(config: &RaftConfig, raft_id: u64, remotes: Vec<String>
     }
 }
 
-/// Reads everything from disk, where waiting for it holds nothing up.
+/// Opens the log and the latest snapshot on a blocking thread.
 pub(crate) async fn open(
     config: &RaftConfig,
     blocking: Blocking,
     fatal: FatalReporter,
-) -> Result<(LogStore, WriterEnd, StateMachine), StartError> {
+) -> Result<(LogStore, WriterHandle, StateMachine), StartError> {
     let (dir, key) = (config.dir.clone(), config.data_key.clone());
     let (disk, threads) = (config.disk.clone(), config.threads);
-    let scales = Scales::new(config.kept_bytes);
+    let meter = LogMeter::new(config.kept_bytes);
     let later = blocking.clone();
     let opening = blocking.run(async move {
-        let place = dir.join("snapshots");
-        let (snapshots, found) = Snapshots::open(disk.clone(), &place, Sealer::new(&key))?;
+        let snapshots_path = dir.join("snapshots");
+        let (snapshots, found) = Snapshots::open(disk.clone(), &snapshots_path, Sealer::new(&key))?;
         let (log, writer) =
             LogStore::open(disk, &dir, &key, threads, later.clone(), fatal.clone()).await?;
         let snapshot_dir = snapshots.dir().to_owned();
@@ -531,7 +435,7 @@ pub(crate) async fn open(
                 "it is missing, and the log before it has been purged",
             ));
         }
-        let machine = StateMachine::restore(snapshots, found, scales, later, fatal);
+        let machine = StateMachine::restore(snapshots, found, meter, later, fatal);
         Ok((log, writer, machine))
     });
     let opened = opening
@@ -540,19 +444,20 @@ pub(crate) async fn open(
     Ok(opened?)
 }
 
-/// Asks managers for a raft ID until one gives it. Also returns their addresses.
-async fn ask_for_id(
+/// Requests a Raft ID from each manager until one allocates it. Also returns the members'
+/// addresses.
+async fn request_raft_id(
     config: &RaftConfig,
     remotes: &[String],
 ) -> Result<(u64, Vec<String>), StartError> {
     let pool = Pool::new(config.identity.clone(), Handle::current(), config.stall);
-    let give_up = Instant::now() + FIND_GROUP_MAX;
+    let deadline = Instant::now() + FIND_GROUP_MAX;
     loop {
         let mut reason = "no address of a manager is known".to_owned();
         let mut candidates: Vec<String> = remotes.iter().rev().cloned().collect();
-        let mut asked = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         while let Some(addr) = candidates.pop() {
-            if addr == config.addr || !asked.insert(addr.clone()) {
+            if addr == config.addr || !tried.insert(addr.clone()) {
                 continue;
             }
             let request = JoinRequest {
@@ -560,11 +465,11 @@ async fn ask_for_id(
                 raft_id: 0,
             };
             match join_at(&pool, &addr, request, FIND_GROUP_MAX / 2).await {
-                Ok(answer) => {
-                    let members = answer.members.into_iter().map(|peer| peer.addr);
-                    return Ok((answer.raft_id, members.collect()));
+                Ok(response) => {
+                    let members = response.members.into_iter().map(|peer| peer.addr);
+                    return Ok((response.raft_id, members.collect()));
                 }
-                Err(status) if hopeless(&status) => {
+                Err(status) if is_permanent(&status) => {
                     return Err(StartError::Join(format!("{addr}: {}", status.message())));
                 }
                 Err(status) => {
@@ -573,7 +478,7 @@ async fn ask_for_id(
                 }
             }
         }
-        if Instant::now() >= give_up {
+        if Instant::now() >= deadline {
             return Err(StartError::Join(reason));
         }
         tokio::time::sleep(FIND_GROUP_RETRY).await;
@@ -602,8 +507,8 @@ impl Consensus for RaftNode {
         self.group.members()
     }
 
-    async fn members_heard(&self) -> Result<Vec<Member>, ReadError> {
-        self.group.members_heard().await
+    async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError> {
+        self.group.members_from_leader().await
     }
 
     async fn add_member(&self, member: Member) -> Result<(), MembershipError> {

@@ -1,8 +1,8 @@
-//! What has become of this member's proposals, when nobody says.
+//! Determines the result of this member's proposals when the leader does not respond.
 //!
-//! The leader may hang, or its connection break. But terms never fall along the
-//! log, so a proposal that could be written in one term only has been applied
-//! here, or never will be anywhere, once an entry of a later term has been.
+//! The leader may hang, or its connection may break. But terms never decrease along the log. Once
+//! this member has applied an entry of a later term, a proposal restricted to an earlier term has
+//! either been applied here or will never be applied anywhere.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,65 +12,65 @@ use tokio::sync::{oneshot, watch};
 
 use crate::types::{LogId, Outcome};
 
-/// Proposals that wait for their entry, by [`swarm_proto::v1::Transaction::proposal`].
+/// Proposals waiting to be applied, keyed by [`swarm_proto::v1::Transaction::proposal`].
 #[derive(Default)]
 pub(crate) struct Proposals(Mutex<HashMap<u64, oneshot::Sender<Applied>>>);
 
-/// At this index of the log, and what apply said.
+/// The log index and outcome of an applied proposal.
 type Applied = (u64, Outcome);
 
-/// What has become of a proposal.
+/// The final result of a proposal.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Fate {
-    /// It is in the log.
+pub(crate) enum ProposalResult {
+    /// The proposal was applied at this index.
     Applied(u64, Outcome),
-    /// It is not in the log, and never will be.
+    /// The proposal is not in the log and never will be.
     Never,
 }
 
 impl Proposals {
-    /// Before the proposal is sent.
-    pub(crate) fn expect(self: &Arc<Self>, proposal: u64) -> Expected {
+    /// Registers a proposal. Must be called before the proposal is sent.
+    pub(crate) fn expect(self: &Arc<Self>, proposal: u64) -> PendingProposal {
         let (sender, applied) = oneshot::channel();
         self.0.lock().insert(proposal, sender);
-        Expected {
+        PendingProposal {
             proposal,
             applied,
             proposals: self.clone(),
         }
     }
 
-    /// This member has applied a transaction. To be called before the entry counts as applied.
+    /// Reports an applied transaction. Must be called before its entry is published as applied.
     pub(crate) fn applied(&self, proposal: u64, index: u64, outcome: &Outcome) {
         let waiting = self.0.lock().remove(&proposal);
         if let Some(waiting) = waiting {
-            // Nobody waits any more: fine.
+            // The proposer may have stopped waiting.
             let _ = waiting.send((index, outcome.clone()));
         }
     }
 
-    /// This member has been given a state, and will not see the entries that led to it. To be
-    /// called before those count as applied.
+    /// Marks all pending results as unknown, because an installed snapshot has skipped entries.
+    /// Must be called before those entries are published as applied.
     pub(crate) fn skipped(&self) {
         self.0.lock().clear();
     }
 }
 
 /// A proposal that has been sent or is about to be.
-pub(crate) struct Expected {
+pub(crate) struct PendingProposal {
     proposal: u64,
     applied: oneshot::Receiver<Applied>,
     proposals: Arc<Proposals>,
 }
 
-impl Expected {
-    /// Waits until its fate is known by what this member applies, which may be for ever. `term` is
-    /// the only one in which it can be written to the log, if there is such a one.
-    pub(crate) async fn fate(
+impl PendingProposal {
+    /// Waits, possibly forever, until the applied entries reveal the proposal's result. `term` is
+    /// the only term in which the proposal can be written, if it is so restricted.
+    pub(crate) async fn result(
         &mut self,
         term: Option<u64>,
         mut log: watch::Receiver<Option<LogId>>,
-    ) -> Fate {
+    ) -> ProposalResult {
         let later = async {
             let later = |id: &Option<LogId>| match (id, term) {
                 (Some(id), Some(term)) => id.leader_id.term > term,
@@ -83,20 +83,20 @@ impl Expected {
         tokio::select! {
             biased;
             Ok((index, outcome)) = &mut self.applied, if !self.applied.is_terminated() => {
-                return Fate::Applied(index, outcome);
+                return ProposalResult::Applied(index, outcome);
             }
             () = later => {}
         }
         match self.applied.try_recv() {
-            Ok((index, outcome)) => Fate::Applied(index, outcome),
-            Err(oneshot::error::TryRecvError::Empty) => Fate::Never,
-            // It may be among the entries that this member has not seen.
+            Ok((index, outcome)) => ProposalResult::Applied(index, outcome),
+            Err(oneshot::error::TryRecvError::Empty) => ProposalResult::Never,
+            // The proposal may be among the entries that a snapshot skipped.
             Err(oneshot::error::TryRecvError::Closed) => std::future::pending().await,
         }
     }
 }
 
-impl Drop for Expected {
+impl Drop for PendingProposal {
     fn drop(&mut self) {
         self.proposals.0.lock().remove(&self.proposal);
     }
@@ -126,52 +126,52 @@ mod tests {
             }
         }
 
-        /// What is known so far.
-        fn fate(&self, expected: &mut Expected, term: Option<u64>) -> Option<Fate> {
-            expected.fate(term, self.log.subscribe()).now_or_never()
+        /// Returns the proposal's result if it is already known.
+        fn result(&self, pending_proposal: &mut PendingProposal, term: Option<u64>) -> Option<ProposalResult> {
+            pending_proposal.result(term, self.log.subscribe()).now_or_never()
         }
     }
 
     #[test]
-    fn a_proposal_that_is_applied_is_known_to_be() {
+    fn an_applied_proposal_reports_its_outcome() {
         let member = Member::new();
-        let mut expected = member.proposals.expect(7);
+        let mut pending_proposal = member.proposals.expect(7);
         let mut other = member.proposals.expect(8);
-        assert_eq!(member.fate(&mut expected, Some(4)), None);
+        assert_eq!(member.result(&mut pending_proposal, Some(4)), None);
         member.proposals.applied(7, 11, &Outcome(Ok(())));
         member.log.send_replace(entry(5, 12));
-        let fate = member.fate(&mut expected, Some(4));
-        assert_eq!(fate, Some(Fate::Applied(11, Outcome(Ok(())))));
-        assert_eq!(member.fate(&mut other, Some(4)), Some(Fate::Never));
+        let result = member.result(&mut pending_proposal, Some(4));
+        assert_eq!(result, Some(ProposalResult::Applied(11, Outcome(Ok(())))));
+        assert_eq!(member.result(&mut other, Some(4)), Some(ProposalResult::Never));
     }
 
     #[test]
     fn until_a_later_term_is_applied_nothing_is_known() {
         let member = Member::new();
-        let mut expected = member.proposals.expect(7);
+        let mut pending_proposal = member.proposals.expect(7);
         member.log.send_replace(entry(4, 11));
-        assert_eq!(member.fate(&mut expected, Some(4)), None);
+        assert_eq!(member.result(&mut pending_proposal, Some(4)), None);
         member.log.send_replace(entry(5, 12));
-        // One that may be written in any term may still come.
-        assert_eq!(member.fate(&mut expected, None), None);
-        assert_eq!(member.fate(&mut expected, Some(5)), None);
-        assert_eq!(member.fate(&mut expected, Some(4)), Some(Fate::Never));
+        // A proposal that is not restricted to a term may still be applied.
+        assert_eq!(member.result(&mut pending_proposal, None), None);
+        assert_eq!(member.result(&mut pending_proposal, Some(5)), None);
+        assert_eq!(member.result(&mut pending_proposal, Some(4)), Some(ProposalResult::Never));
     }
 
     #[test]
-    fn what_a_snapshot_has_skipped_stays_unknown() {
+    fn proposals_skipped_by_a_snapshot_stay_unknown() {
         let member = Member::new();
         let mut before = member.proposals.expect(7);
         member.proposals.skipped();
         let mut after = member.proposals.expect(8);
         member.log.send_replace(entry(6, 40));
-        assert_eq!(member.fate(&mut before, Some(4)), None);
-        assert_eq!(member.fate(&mut before, Some(6)), None);
-        assert_eq!(member.fate(&mut after, Some(4)), Some(Fate::Never));
+        assert_eq!(member.result(&mut before, Some(4)), None);
+        assert_eq!(member.result(&mut before, Some(6)), None);
+        assert_eq!(member.result(&mut after, Some(4)), Some(ProposalResult::Never));
     }
 
     #[test]
-    fn nothing_is_kept_of_those_that_nobody_waits_for() {
+    fn finished_and_abandoned_proposals_are_removed() {
         let member = Member::new();
         let done = member.proposals.expect(7);
         let given_up = member.proposals.expect(8);

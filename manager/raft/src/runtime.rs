@@ -1,17 +1,17 @@
-//! A runtime of raft's own: its timers and messages never wait behind the rest of the process.
-//! Where there are to be no threads but the caller's, his runtime.
+//! A dedicated tokio runtime for Raft, so that its timers and messages never queue behind the rest
+//! of the process. With [`Threads::CallerRuntime`], the caller's runtime is used instead.
 
 use std::io;
 
 use swarm_disk::Threads;
 use tokio::runtime::Handle;
 
-/// Niceness of raft's threads: above everything the process does besides.
+/// Nice value of Raft's threads: a higher priority than the rest of the process.
 const NICE: i32 = -10;
-/// Two, so that a long apply on one leaves the other for heartbeats and votes.
+/// Number of worker threads. During a long apply, the second one handles heartbeats and votes.
 const THREADS: usize = 2;
 
-/// A tokio runtime that may be dropped anywhere, because it waits for nobody then.
+/// A tokio runtime that shuts down in the background, so it can be dropped in async code.
 #[derive(Debug)]
 pub(crate) struct RaftRuntime {
     handle: Handle,
@@ -20,7 +20,7 @@ pub(crate) struct RaftRuntime {
 
 impl RaftRuntime {
     pub(crate) fn start(threads: Threads) -> io::Result<Self> {
-        if threads == Threads::Callers {
+        if threads == Threads::CallerRuntime {
             return Ok(Self {
                 handle: Handle::current(),
                 own: None,
@@ -53,7 +53,7 @@ impl Drop for RaftRuntime {
     }
 }
 
-/// Lets the calling thread go before others. Without the right to do so it just stays as it is.
+/// Raises the priority of the calling thread. Does nothing without the required privilege.
 pub(crate) fn raise_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, NICE) {
         tracing::debug!(%error, "raft runs without raised priority");

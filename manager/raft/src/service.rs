@@ -1,7 +1,7 @@
-//! What other managers may ask of this one: the `Raft` service.
+//! The `Raft` gRPC service, which other managers call.
 //!
-//! Answers only managers of this cluster, and consensus messages only when they
-//! are for this very member: an address may have had another owner before.
+//! Serves only managers of this cluster. Consensus messages must also name this member's Raft ID,
+//! because another member may have used the same address before.
 
 use std::sync::Arc;
 
@@ -24,12 +24,12 @@ use swarm_store::ProposeError;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::group::Group;
-use crate::group::answers::{NotHere, refused, sent};
+use crate::group::responses::{LocalError, refused, member_to_proto};
 use crate::types::{Command, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
-/// No state is larger once encoded; what claims to be is not taken into memory.
+/// Maximum size of a received snapshot in bytes, to bound memory use.
 const SNAPSHOT_MAX: usize = 2 << 30;
-/// No host:port is longer.
+/// Maximum length of a host:port in bytes.
 const ADDR_MAX: usize = 255 + 6;
 
 /// The gRPC service of one member.
@@ -59,10 +59,10 @@ impl RaftService {
 
     fn for_me(&self, message: &RaftMessage) -> Result<(), Status> {
         let group = &self.group;
-        // Its node may be a manager again, and its term any.
+        // The sender's node may be a manager again and its term is arbitrary, so check its Raft ID.
         if message.from < group.store.state().epoch() && !group.is_voter(message.from) {
             return Err(Status::failed_precondition(format!(
-                "member {} is of an earlier epoch of the cluster",
+                "member {} belongs to an earlier epoch of the cluster",
                 message.from
             )));
         }
@@ -82,12 +82,12 @@ impl RaftService {
         decode(&message.body).map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
-    fn answer<T: Serialize>(
+    fn response<T: Serialize>(
         &self,
-        answer: Result<T, impl ToString>,
+        response: Result<T, impl ToString>,
     ) -> Result<Response<RaftMessage>, Status> {
-        let answer = answer.map_err(|error| Status::unavailable(error.to_string()))?;
-        let body = encode(&answer).map_err(|error| Status::internal(error.to_string()))?;
+        let response = response.map_err(|error| Status::unavailable(error.to_string()))?;
+        let body = encode(&response).map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(RaftMessage {
             to: 0,
             from: self.group.raft_id,
@@ -116,7 +116,7 @@ impl RaftService {
             }
             data.extend_from_slice(&piece.data);
         }
-        let snapshot = Records::Here(data.freeze());
+        let snapshot = Records::InMemory(data.freeze());
         Ok((vote, Snapshot { meta, snapshot }))
     }
 }
@@ -130,18 +130,18 @@ impl raft_server::Raft for RaftService {
         let rpc: AppendEntriesRequest<TypeConfig> = self.body(request)?;
         if Bug::AnsweredUntaken.is_back() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
             let taken = openraft::raft::AppendEntriesResponse::<TypeConfig>::Success;
-            return self.answer(Ok::<_, Status>(taken));
+            return self.response(Ok::<_, Status>(taken));
         }
-        let answer = self.group.raft.append_entries(rpc).await;
-        if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = answer {
-            self.group.hear();
+        let response = self.group.raft.append_entries(rpc).await;
+        if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = response {
+            self.group.record_leader_contact();
         }
-        self.answer(answer)
+        self.response(response)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let rpc: VoteRequest<TypeConfig> = self.body(request)?;
-        self.answer(self.group.raft.vote(rpc).await)
+        self.response(self.group.raft.vote(rpc).await)
     }
 
     async fn pre_vote(
@@ -149,7 +149,7 @@ impl raft_server::Raft for RaftService {
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let rpc: VoteRequest<TypeConfig> = self.body(request)?;
-        self.answer(self.group.raft.pre_vote(rpc).await)
+        self.response(self.group.raft.pre_vote(rpc).await)
     }
 
     async fn transfer_leader(
@@ -157,7 +157,7 @@ impl raft_server::Raft for RaftService {
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let rpc: TransferLeaderRequest<TypeConfig> = self.body(request)?;
-        self.answer(self.group.raft.handle_transfer_leader(rpc).await)
+        self.response(self.group.raft.handle_transfer_leader(rpc).await)
     }
 
     async fn install_snapshot(
@@ -166,11 +166,11 @@ impl raft_server::Raft for RaftService {
     ) -> Result<Response<RaftMessage>, Status> {
         self.manager(&request)?;
         let (vote, snapshot) = self.receive(request.into_inner()).await?;
-        let answer = self.group.raft.install_full_snapshot(vote, snapshot).await;
-        if answer.is_ok() {
-            self.group.hear();
+        let response = self.group.raft.install_full_snapshot(vote, snapshot).await;
+        if response.is_ok() {
+            self.group.record_leader_contact();
         }
-        self.answer(answer)
+        self.response(response)
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
@@ -183,7 +183,7 @@ impl raft_server::Raft for RaftService {
         }
         if !self.group.raft.is_leader() {
             return Err(refused(
-                "this manager does not lead",
+                "this manager is not the leader",
                 self.group.leader_addr(),
             ));
         }
@@ -198,7 +198,7 @@ impl raft_server::Raft for RaftService {
         let node_id = NodeId::from(request.into_inner().node_id);
         if !self.group.raft.is_leader() {
             return Err(refused(
-                "this manager does not lead",
+                "this manager is not the leader",
                 self.group.leader_addr(),
             ));
         }
@@ -234,14 +234,14 @@ impl raft_server::Raft for RaftService {
                 index,
                 rejection: None,
             })),
-            Err(NotHere::Failed(ProposeError::Rejected(rejection))) => {
+            Err(LocalError::Failed(ProposeError::Rejected(rejection))) => {
                 Ok(Response::new(ProposeResponse {
                     index: 0,
                     rejection: Some(rejection),
                 }))
             }
-            Err(NotHere::Elsewhere(leader)) => Err(refused("this manager does not lead", leader)),
-            Err(NotHere::Failed(error)) => Err(Status::aborted(error.to_string())),
+            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::Failed(error)) => Err(Status::aborted(error.to_string())),
         }
     }
 
@@ -252,10 +252,10 @@ impl raft_server::Raft for RaftService {
         self.manager(&request)?;
         match self.group.members_here() {
             Ok(members) => Ok(Response::new(MembersResponse {
-                members: members.into_iter().map(sent).collect(),
+                members: members.into_iter().map(member_to_proto).collect(),
             })),
-            Err(NotHere::Elsewhere(leader)) => Err(refused("this manager does not lead", leader)),
-            Err(NotHere::Failed(error)) => Err(refused(&error.to_string(), None)),
+            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::Failed(error)) => Err(refused(&error.to_string(), None)),
         }
     }
 
@@ -266,8 +266,8 @@ impl raft_server::Raft for RaftService {
         self.manager(&request)?;
         match self.group.read_index_here().await {
             Ok(index) => Ok(Response::new(ReadIndexResponse { index })),
-            Err(NotHere::Elsewhere(leader)) => Err(refused("this manager does not lead", leader)),
-            Err(NotHere::Failed(error)) => Err(refused(&error.to_string(), None)),
+            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::Failed(error)) => Err(refused(&error.to_string(), None)),
         }
     }
 }

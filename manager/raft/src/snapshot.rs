@@ -1,11 +1,13 @@
-//! Snapshots as plain files: written aside, synced, renamed, directory synced.
+//! Snapshot files: written under a temporary name, synced, renamed, and the directory synced.
 //!
-//! A file holds a magic number and a random identifier, then pieces, each sealed on its own behind its length: the
-//! snapshot's place in the log, the encoded state in pieces of whole records, and an empty one that ends it. What
-//! is sealed with a piece says which one of which file it is, so none can be missing, be there twice, or come from elsewhere.
-//! A state of a million tasks has hundreds of megabytes, of which one piece is in memory while it is written.
-//! A file that does not open is refused with its name, never skipped: the log before it is gone. Everything here
-//! waits for the disk.
+//! A file holds a magic number, a random ID, and length-prefixed pieces that are encrypted
+//! separately: the snapshot's metadata, the encoded state in pieces of whole records, and an empty
+//! final piece. Each piece's associated data names its file and position, so a missing, duplicated
+//! or foreign piece is detected. A state of a million tasks has hundreds of megabytes, but only one
+//! piece is in memory during a write.
+//!
+//! A file that cannot be decrypted is an error and is never skipped, because the log before it has
+//! been purged. All functions here block on the disk.
 
 use std::io;
 use std::ops::Range;
@@ -22,30 +24,30 @@ use swarm_proto::errors::chain;
 use swarm_proto::museum::Bug;
 
 use crate::error::{DiskError, FatalReporter};
-use crate::types::{CodecError, LogId, Newest, Records, Snapshot, SnapshotMeta, decode, encode};
+use crate::types::{CodecError, LogId, SnapshotSource, Records, Snapshot, SnapshotMeta, decode, encode};
 use swarm_identity::seal::{OVERHEAD, Sealer};
 
-/// The first bytes of a snapshot file, with the version of what follows.
+/// The magic number of a snapshot file, including the format version.
 const MAGIC: &[u8; 8] = b"SWSNAP\0\x02";
-/// Of the version before, which is still read: one sealed record.
+/// The magic number of version 1, which is still read. Such a file has a single sealed record.
 const MAGIC_ONE: &[u8; 8] = b"SWSNAP\0\x01";
 const SUFFIX: &str = ".snapshot";
 
-/// Bytes of a file's identifier.
+/// Size of a file's random ID in bytes.
 const ID: usize = 16;
-/// Bytes of the length before each piece.
+/// Size of each piece's length prefix in bytes.
 const LENGTH: usize = 4;
-/// The first piece: what is not the state.
+/// Number of the first piece, which holds the metadata.
 const META: u64 = 0;
 
-/// The snapshots of one member: one that counts, and perhaps one being written.
+/// The snapshot directory of a member: the current snapshot, and possibly one being written.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     sealer: Sealer,
     current: Arc<Mutex<Option<Current>>>,
-    /// Held while one is written. Closed when the member has stopped.
+    /// Held while a snapshot is written. Closed when the member has stopped.
     writing: Arc<Semaphore>,
 }
 
@@ -56,7 +58,7 @@ struct Current {
 }
 
 impl Snapshots {
-    /// Opens the directory and reads the newest snapshot, which is returned.
+    /// Opens the directory and returns it with the latest snapshot, if any.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -71,11 +73,11 @@ impl Snapshots {
             if name.is_some_and(|name| name.ends_with(SUFFIX)) {
                 files.push(path);
             } else {
-                // Cut short by a crash, before the rename that makes it count.
+                // A temporary file that a crash left behind.
                 remove(&*disk, &path)?;
             }
         }
-        // Names are padded, so their order is the order in the log.
+        // Names are zero-padded, so they sort in log order.
         files.sort();
         let snapshots = Self {
             disk,
@@ -98,18 +100,18 @@ impl Snapshots {
         Ok((snapshots, Some(found)))
     }
 
-    /// Where the snapshots are.
+    /// Returns the snapshot directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The place of the newest snapshot in the log.
+    /// Returns the metadata of the latest snapshot.
     pub(crate) fn newest(&self) -> Option<SnapshotMeta> {
         let current = self.current.lock();
         current.as_ref().map(|current| current.meta.clone())
     }
 
-    /// The newest snapshot, read from its file.
+    /// Reads the latest snapshot from its file.
     fn newest_records(&self) -> Result<Option<(SnapshotMeta, Bytes)>, DiskError> {
         loop {
             let Some(current) = self.current.lock().clone() else {
@@ -117,7 +119,7 @@ impl Snapshots {
             };
             match self.load(&current.path, |file| file.records()) {
                 Ok(records) => return Ok(Some(records)),
-                // A newer one has taken its place meanwhile.
+                // A newer snapshot has replaced the file in the meantime.
                 Err(_) if !self.is_current(&current.path) => {}
                 Err(error) => return Err(error),
             }
@@ -129,8 +131,8 @@ impl Snapshots {
         current.as_ref().is_some_and(|current| current.path == path)
     }
 
-    /// Writes a snapshot of a state in pieces, and deletes the one before it. One that is not newer is not
-    /// written, and none after [`Snapshots::close`], when nobody asks for it any more.
+    /// Writes a snapshot from the pieces of a state and deletes the previous snapshot. Does nothing
+    /// if the snapshot is not newer than the current one, or after [`Snapshots::close`].
     pub(crate) async fn save<P: AsRef<[u8]>>(
         &self,
         meta: &SnapshotMeta,
@@ -146,14 +148,14 @@ impl Snapshots {
             .last_log_id
             .map_or((0, 0), |id| (id.leader_id.term, id.index));
         let path = self.dir.join(format!("{index:020}-{term:020}{SUFFIX}"));
-        let aside = path.with_extension("writing");
+        let temp_path = path.with_extension("writing");
         let file = sealed(&self.sealer, meta, state);
         let file = file.map_err(|e| DiskError::io("encode", &path, e))?;
         if Bug::SnapshotNotSynced.is_back() {
             let whole = file.collect::<Vec<_>>().concat();
             let write = || {
-                self.disk.open(&aside)?.write_at(&whole, 0)?;
-                self.disk.rename(&aside, &path)
+                self.disk.open(&temp_path)?.write_at(&whole, 0)?;
+                self.disk.rename(&temp_path, &path)
             };
             write().map_err(|e| DiskError::io("write", &path, e))?;
             *self.current.lock() = Some(Current {
@@ -162,7 +164,7 @@ impl Snapshots {
             });
             return Ok(());
         }
-        self.put(&path, &aside, file)
+        self.put(&path, &temp_path, file)
             .await
             .map_err(|e| DiskError::io("write", &path, e))?;
         let superseded = {
@@ -191,18 +193,18 @@ impl Snapshots {
     async fn put(
         &self,
         path: &Path,
-        aside: &Path,
+        temp_path: &Path,
         content: impl Iterator<Item = Vec<u8>> + Send,
     ) -> io::Result<()> {
-        let mut file = Replacement::begin(&*self.disk, path, aside)?;
+        let mut file = Replacement::begin(&*self.disk, path, temp_path)?;
         for part in content {
             file.append(&part).await?;
         }
         file.finish().await
     }
 
-    /// Waits for the one that is being written, and has no more written: the directory may be opened again by
-    /// a member that is started in its place, and what that one has found must not be deleted.
+    /// Waits for a write in progress and prevents further writes. A restarted member may reopen the
+    /// directory, and the snapshot that it finds must not be deleted.
     pub(crate) async fn close(&self) {
         let last = self.writing.acquire().await;
         self.writing.close();
@@ -216,7 +218,7 @@ impl Snapshots {
             .is_some_and(|current| current.meta.last_log_id >= meta.last_log_id)
     }
 
-    /// The last entry in the newest snapshot.
+    /// Returns the last log entry covered by the latest snapshot.
     pub(crate) fn last(&self) -> Option<LogId> {
         let current = self.current.lock();
         current
@@ -239,25 +241,25 @@ impl Snapshots {
     }
 }
 
-/// A snapshot as a member starts from it.
+/// A decoded snapshot from which a member starts.
 #[derive(Debug)]
 pub(crate) struct Restored {
     pub(crate) meta: SnapshotMeta,
     pub(crate) state: State,
-    /// Of the encoded state.
+    /// Size of the encoded state in bytes.
     pub(crate) bytes: u64,
 }
 
-/// The newest snapshot of a member, to be read when it is sent.
+/// A lazy reader of a member's latest snapshot, used when the snapshot is sent.
 #[derive(Clone)]
-pub(crate) struct Filed {
+pub(crate) struct SnapshotReader {
     pub(crate) snapshots: Snapshots,
     pub(crate) blocking: Blocking,
     pub(crate) fatal: FatalReporter,
 }
 
 #[async_trait::async_trait]
-impl Newest for Filed {
+impl SnapshotSource for SnapshotReader {
     async fn read(&self) -> io::Result<(SnapshotMeta, Bytes)> {
         let snapshots = self.snapshots.clone();
         let reading = self.blocking.run(async move { snapshots.newest_records() });
@@ -272,27 +274,28 @@ impl Newest for Filed {
     }
 }
 
-/// The records of a snapshot, read if they are not here: those of a newer one, if there is one by now.
+/// Returns a snapshot's encoded state, reading it from disk if necessary. In that case the result
+/// may be a newer snapshot.
 pub(crate) async fn read(snapshot: Snapshot) -> io::Result<(SnapshotMeta, Bytes)> {
     match snapshot.snapshot {
-        Records::Here(bytes) => Ok((snapshot.meta, bytes)),
-        Records::Filed(filed) => filed.read().await,
+        Records::InMemory(bytes) => Ok((snapshot.meta, bytes)),
+        Records::OnDisk(reader) => reader.read().await,
     }
 }
 
-/// What is sealed with a piece: which one of which file it is.
-fn place(id: [u8; ID], number: u64, last: bool) -> [u8; MAGIC.len() + ID + 9] {
-    let mut place = [0; MAGIC.len() + ID + 9];
-    let (magic, rest) = place.split_at_mut(MAGIC.len());
+/// Builds a piece's associated data: the file's ID, the piece's number and whether it is the last.
+fn associated_data(id: [u8; ID], number: u64, last: bool) -> [u8; MAGIC.len() + ID + 9] {
+    let mut associated_data = [0; MAGIC.len() + ID + 9];
+    let (magic, rest) = associated_data.split_at_mut(MAGIC.len());
     let (file, rest) = rest.split_at_mut(ID);
     magic.copy_from_slice(MAGIC);
     file.copy_from_slice(&id);
     rest[..8].copy_from_slice(&number.to_le_bytes());
     rest[8] = last.into();
-    place
+    associated_data
 }
 
-/// The content of a snapshot file, one part after the other.
+/// Returns the content of a snapshot file as a sequence of chunks.
 pub(crate) fn sealed<P: AsRef<[u8]>>(
     sealer: &Sealer,
     meta: &SnapshotMeta,
@@ -304,7 +307,7 @@ pub(crate) fn sealed<P: AsRef<[u8]>>(
         let length = u32::try_from(plain.len() + OVERHEAD).expect("a piece is some megabytes");
         let mut piece = Vec::with_capacity(LENGTH + plain.len() + OVERHEAD);
         piece.extend_from_slice(&length.to_le_bytes());
-        sealer.seal_to(&place(id, number, last), plain, &mut piece);
+        sealer.seal_to(&associated_data(id, number, last), plain, &mut piece);
         piece
     };
     let begin = [&MAGIC[..], &id, &seal(META, &encode(meta)?, false)].concat();
@@ -323,32 +326,32 @@ pub(crate) fn sealed<P: AsRef<[u8]>>(
     Ok(std::iter::once(begin).chain(pieces))
 }
 
-/// A snapshot file that was read, with its first and its last piece opened.
+/// A parsed snapshot file whose first and last pieces have been decrypted.
 pub(crate) struct SnapshotFile<'a> {
     meta: SnapshotMeta,
     state: EncodedState<'a>,
 }
 
 enum EncodedState<'a> {
-    /// Of this version.
+    /// The current file format.
     Pieces(Pieces<'a>),
-    /// Of the version before.
+    /// File format version 1.
     One(Bytes),
 }
 
-/// The pieces of a state, sealed.
+/// The encrypted pieces of a state.
 struct Pieces<'a> {
     sealer: &'a Sealer,
     id: [u8; ID],
     file: &'a [u8],
-    /// Their numbers and where they are in the file.
-    places: Vec<(u64, Range<usize>)>,
+    /// Each piece's number and byte range in the file.
+    ranges: Vec<(u64, Range<usize>)>,
 }
 
 impl Pieces<'_> {
     fn open(&self, (number, sealed): &(u64, Range<usize>)) -> Result<Vec<u8>, String> {
-        let place = place(self.id, *number, false);
-        open_piece(self.sealer, &place, &self.file[sealed.clone()])
+        let associated_data = associated_data(self.id, *number, false);
+        open_piece(self.sealer, &associated_data, &self.file[sealed.clone()])
     }
 }
 
@@ -359,7 +362,7 @@ impl<'a> SnapshotFile<'a> {
         }
         let (id, _) = file
             .strip_prefix(MAGIC)
-            .ok_or("not a snapshot, or one of a newer build")?
+            .ok_or("not a snapshot file, or written by a newer build")?
             .split_first_chunk::<ID>()
             .ok_or("cut short")?;
         let mut pieces = Vec::new();
@@ -379,8 +382,8 @@ impl<'a> SnapshotFile<'a> {
         let (Some((end, sealed_end)), Some((_, sealed_meta))) = (end, meta) else {
             return Err("cut short".to_owned());
         };
-        open_piece(sealer, &place(*id, end, true), &file[sealed_end])?;
-        let meta = open_piece(sealer, &place(*id, META, false), &file[sealed_meta])?;
+        open_piece(sealer, &associated_data(*id, end, true), &file[sealed_end])?;
+        let meta = open_piece(sealer, &associated_data(*id, META, false), &file[sealed_meta])?;
         pieces.remove(0);
         Ok(Self {
             meta: decode(&meta).map_err(|error| error.to_string())?,
@@ -388,12 +391,12 @@ impl<'a> SnapshotFile<'a> {
                 sealer,
                 id: *id,
                 file,
-                places: pieces,
+                ranges: pieces,
             }),
         })
     }
 
-    /// The version before: behind its length the place in the log, then the state, all in one record.
+    /// Opens a version 1 file: a single record with the length-prefixed metadata, then the state.
     fn open_one(sealer: &Sealer, sealed: &[u8]) -> Result<Self, String> {
         let plain = open_piece(sealer, MAGIC_ONE, sealed)?;
         let (length, _) = plain.split_first_chunk::<LENGTH>().ok_or("cut short")?;
@@ -405,15 +408,15 @@ impl<'a> SnapshotFile<'a> {
         })
     }
 
-    /// The state, decoded.
+    /// Decodes the state.
     pub(crate) fn restore(self) -> Result<Restored, String> {
         let (bytes, state) = match self.state {
             EncodedState::Pieces(pieces) => {
                 let lengths = pieces
-                    .places
+                    .ranges
                     .iter()
                     .map(|(_, piece)| piece.len() - OVERHEAD);
-                let state = State::decode_pieces(&pieces.places, |piece| pieces.open(piece));
+                let state = State::decode_pieces(&pieces.ranges, |piece| pieces.open(piece));
                 (lengths.sum(), state)
             }
             EncodedState::One(state) => (state.len(), State::decode(&state)),
@@ -425,12 +428,12 @@ impl<'a> SnapshotFile<'a> {
         })
     }
 
-    /// The encoded state, as it is sent to another member.
+    /// Returns the encoded state, for sending to another member.
     pub(crate) fn records(self) -> Result<(SnapshotMeta, Bytes), String> {
         let state = match self.state {
             EncodedState::Pieces(pieces) => {
                 let mut state = Vec::with_capacity(pieces.file.len());
-                for piece in &pieces.places {
+                for piece in &pieces.ranges {
                     state.extend_from_slice(&pieces.open(piece)?);
                 }
                 state.into()
@@ -441,9 +444,9 @@ impl<'a> SnapshotFile<'a> {
     }
 }
 
-fn open_piece(sealer: &Sealer, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
+fn open_piece(sealer: &Sealer, associated_data: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
     sealer
-        .open(place, sealed)
+        .open(associated_data, sealed)
         .map_err(|error| error.to_string())
 }
 

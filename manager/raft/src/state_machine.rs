@@ -1,7 +1,8 @@
-//! Applies committed entries to the [`Store`], in order; snapshots it and restores it.
+//! The Raft state machine: applies committed entries to the [`Store`] in order, and builds and
+//! installs snapshots.
 //!
-//! Apply touches memory only. What takes long is for other threads, without raft's priority: large
-//! transactions, encoding, files. A snapshot is built from a clone of the state, which costs nothing.
+//! Apply touches only memory. Slow work (large transactions, encoding, file I/O) runs on other
+//! threads, without Raft's raised priority. A snapshot is built from an O(1) clone of the state.
 
 use std::io;
 use std::sync::Arc;
@@ -18,27 +19,27 @@ use tokio::sync::watch;
 use swarm_proto::errors::chain;
 use swarm_proto::level::LEVEL;
 
-use crate::disk::entry_size;
+use crate::log_database::entry_size;
 use crate::error::{DiskError, FatalReporter};
 use crate::proposals::Proposals;
-use crate::snapshot::{self, Filed, Restored, Snapshots};
+use crate::snapshot::{self, SnapshotReader, Restored, Snapshots};
 use crate::types::{
     Command, LogId, Outcome, Records, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::weight::Scales;
+use crate::snapshot_policy::LogMeter;
 
-/// Encoded bytes of a transaction that is applied on raft's own threads: a handful of actions, in less time than
-/// another thread needs to wake. A thousand tasks on those threads, which go before all others, leave agents
-/// unheard.
+/// Maximum encoded size of a transaction that is applied directly on Raft's threads. A few actions
+/// take less time than waking another thread, but applying a thousand tasks on these high-priority
+/// threads would starve the handling of agent heartbeats.
 const APPLY_HERE_MAX: usize = 8 << 10;
 
-/// Holds what is applied, and where in the log that is.
+/// The applied state and its position in the log.
 pub struct StateMachine {
     store: Arc<Store>,
     applied: watch::Sender<Option<LogId>>,
     membership: StoredMembership,
     snapshots: Snapshots,
-    scales: Arc<Mutex<Scales>>,
+    meter: Arc<Mutex<LogMeter>>,
     proposals: Arc<Proposals>,
     blocking: Blocking,
     fatal: FatalReporter,
@@ -49,14 +50,14 @@ impl StateMachine {
     pub(crate) fn restore(
         snapshots: Snapshots,
         found: Option<Restored>,
-        mut scales: Scales,
+        mut meter: LogMeter,
         blocking: Blocking,
         fatal: FatalReporter,
     ) -> Self {
         let (state, meta) = match found {
             None => (State::default(), SnapshotMeta::default()),
             Some(found) => {
-                scales.snapshot(found.bytes);
+                meter.snapshot(found.bytes);
                 (found.state, found.meta)
             }
         };
@@ -65,40 +66,40 @@ impl StateMachine {
             applied: watch::Sender::new(meta.last_log_id),
             membership: meta.last_membership,
             snapshots,
-            scales: Arc::new(Mutex::new(scales)),
+            meter: Arc::new(Mutex::new(meter)),
             proposals: Arc::default(),
             blocking,
             fatal,
         }
     }
 
-    /// The store that is written to.
+    /// Returns the store that entries are applied to.
     pub(crate) fn store(&self) -> &Arc<Store> {
         &self.store
     }
 
-    /// Where its snapshots are.
+    /// Returns the snapshot directory.
     pub(crate) fn snapshots(&self) -> Snapshots {
         self.snapshots.clone()
     }
 
-    /// What it has applied.
-    pub(crate) fn scales(&self) -> Arc<Mutex<Scales>> {
-        self.scales.clone()
+    /// Returns the totals of the applied entries.
+    pub(crate) fn meter(&self) -> Arc<Mutex<LogMeter>> {
+        self.meter.clone()
     }
 
-    /// Proposals that are told when they are applied.
+    /// Returns the pending proposals, which are notified when they are applied.
     pub(crate) fn proposals(&self) -> Arc<Proposals> {
         self.proposals.clone()
     }
 
-    /// The last entry applied, now and from now on.
+    /// Returns a receiver for the ID of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.subscribe()
     }
 
-    fn filed(&self) -> Filed {
-        Filed {
+    fn reader(&self) -> SnapshotReader {
+        SnapshotReader {
             snapshots: self.snapshots.clone(),
             blocking: self.blocking.clone(),
             fatal: self.fatal.clone(),
@@ -164,7 +165,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
             };
             let changes = self.store.changes() - before;
-            self.scales
+            self.meter
                 .lock()
                 .applied(id.index, entry_size(&entry) as u64, changes);
             self.applied.send_replace(Some(id));
@@ -182,8 +183,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 last_log_id: *self.applied.borrow(),
                 last_membership: self.membership.clone(),
             },
-            filed: self.filed(),
-            scales: self.scales.clone(),
+            reader: self.reader(),
+            meter: self.meter.clone(),
         }
     }
 
@@ -209,7 +210,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 return Err(error);
             }
         };
-        self.scales.lock().snapshot(size);
+        self.meter.lock().snapshot(size);
         self.store.replace(state);
         self.membership = meta.last_membership;
         self.proposals.skipped();
@@ -220,18 +221,18 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let newest = self.snapshots.newest().map(|meta| Snapshot {
             meta,
-            snapshot: Records::Filed(Arc::new(self.filed())),
+            snapshot: Records::OnDisk(Arc::new(self.reader())),
         });
         Ok(newest)
     }
 }
 
-/// Builds one snapshot from the state as it was.
+/// Builds one snapshot from the state at the time of the builder's creation.
 pub struct Builder {
     state: Arc<State>,
     meta: SnapshotMeta,
-    filed: Filed,
-    scales: Arc<Mutex<Scales>>,
+    reader: SnapshotReader,
+    meter: Arc<Mutex<LogMeter>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
@@ -239,21 +240,21 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let (state, meta) = (self.state.clone(), self.meta.clone());
-        let (filed, scales) = (self.filed.clone(), self.scales.clone());
-        let built = self.filed.blocking.run(async move {
+        let (reader, meter) = (self.reader.clone(), self.meter.clone());
+        let built = self.reader.blocking.run(async move {
             let mut size = 0;
             let pieces = state.pieces().inspect(|piece| size += piece.len() as u64);
-            filed.snapshots.save(&meta, pieces).await?;
+            reader.snapshots.save(&meta, pieces).await?;
             if size > 0 {
-                scales.lock().snapshot(size);
+                meter.lock().snapshot(size);
             }
-            let snapshot = Records::Filed(Arc::new(filed));
+            let snapshot = Records::OnDisk(Arc::new(reader));
             Ok::<_, DiskError>(Snapshot { meta, snapshot })
         });
         built.await.map_err(io::Error::other)?.map_err(|error| {
-            let Filed {
+            let SnapshotReader {
                 snapshots, fatal, ..
-            } = &self.filed;
+            } = &self.reader;
             fatal.report("writing a snapshot", snapshots.dir(), chain(&error));
             error.into()
         })

@@ -1,25 +1,25 @@
-//! How long a member of the raft group waits, and what a longer and a shorter time would cost.
+//! Timeouts and intervals of the Raft group, with their trade-offs.
 
 use std::time::Duration;
 
-/// When heartbeats are sent and elections begin.
+/// Heartbeat and election timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Between two heartbeats of the leader.
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// A follower that hears nothing stands for election after a random time
-    /// from here…
+    /// Lower bound of the random election timeout.
     pub election_min: Duration,
-    /// …to here, once the leader's lease of this length is over.
+    /// Upper bound of the election timeout, and the length of the leader lease that precedes it.
     pub election_max: Duration,
 }
 
 impl Default for RaftTiming {
-    /// Fails over in a third of a second. A lost packet is sent again after 200 ms at least (`TCP_RTO_MIN` of Linux),
-    /// and must cost no election: a follower stands after 300 ms at the earliest, the lease and the shortest
-    /// timeout. On two cores that are kept busy shorter times held, too (20, 60 and 120 ms; docs/faults.md),
-    /// since raft has threads, a runtime and connections of its own. A heartbeat has its period to be answered in,
-    /// so that is also the longest round trip between managers.
+    /// Fails over in a third of a second. Linux retransmits a lost packet after at least 200 ms
+    /// (`TCP_RTO_MIN`), which must not cause an election: a follower becomes a candidate after
+    /// 300 ms at the earliest, the lease plus the shortest timeout. Shorter times (20, 60 and
+    /// 120 ms) were also stable on two busy cores, because Raft has its own threads, runtime and
+    /// connections. A heartbeat must be acknowledged within its interval, so that is also the
+    /// maximum round-trip time between managers.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(50),
@@ -29,34 +29,35 @@ impl Default for RaftTiming {
     }
 }
 
-/// For a leader, by a write or a read that finds none: several elections, and time for a manager to come back.
+/// Maximum wait of a read or write for a leader: several elections, or the restart of a manager.
 pub(crate) const LEADERLESS_MAX: Duration = Duration::from_secs(10);
-/// For a quorum to have a write on disk. Then its outcome is unknown to the caller.
+/// Maximum wait for a quorum to persist a write. After that, its outcome is reported as unknown.
 pub(crate) const COMMIT_MAX: Duration = Duration::from_secs(10);
-/// For the own entry, or one of a later term, once no answer to a write will come: several elections. Longer: a caller
-/// waits for a group that has lost its quorum. Shorter: outcomes are unknown that would be known soon.
-pub(crate) const FATE_MAX: Duration = Duration::from_secs(2);
-/// For a quorum to say that this manager still leads, before it answers a read.
+/// Maximum wait, after a write's response is lost, for its entry or an entry of a later term:
+/// several elections. A longer time blocks callers on a group without a quorum; a shorter time
+/// reports outcomes as unknown that would soon be known.
+pub(crate) const RESULT_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum wait for a quorum to confirm this manager's leadership before a read.
 pub(crate) const READ_MAX: Duration = Duration::from_secs(2);
-/// For one change of the members, without their catching up.
+/// Timeout of one membership change, excluding the time for a new member to catch up.
 pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(10);
-/// For a new member to catch up within one request. It asks again if that was too short.
+/// Timeout of one join request, including catching up. The new member retries after a timeout.
 pub(crate) const JOIN_MAX: Duration = Duration::from_secs(240);
-/// For another member to take the lead over.
-pub(crate) const HAND_OVER_MAX: Duration = Duration::from_secs(3);
+/// Timeout of a leadership transfer.
+pub(crate) const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(3);
 
-/// A new member that no leader has spoken to for so long cannot be reached by them, and says so.
-pub(crate) const UNREACHED_MAX: Duration = Duration::from_secs(60);
-/// For a manager that takes a new member in...
+/// Time without leader contact after which a new member reports that it is unreachable.
+pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(60);
+/// Maximum time to find a manager that allocates a Raft ID for a new member.
 pub(crate) const FIND_GROUP_MAX: Duration = Duration::from_secs(30);
-/// ...and between two rounds of asking all of them.
+/// Delay between rounds of requesting a Raft ID from all known managers.
 pub(crate) const FIND_GROUP_RETRY: Duration = Duration::from_millis(250);
-/// For the first manager of a cluster to lead itself.
+/// Maximum wait for the first manager of a cluster to become leader.
 pub(crate) const FIRST_LEAD_MAX: Duration = Duration::from_secs(30);
 /// See [`crate::RaftConfig::stall`].
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(60);
 
-/// For a MiB of entries to be taken. Sent again too early, they make a slow receiver slower.
+/// Extra timeout per MiB of entries sent. Resending too early makes a slow receiver slower.
 pub(crate) const MIB_SENT_MAX: Duration = Duration::from_secs(8);
-/// For a MiB of a snapshot that has arrived to be read and written.
+/// Time allowed per MiB for a member to decode and store a received snapshot.
 pub(crate) const MIB_INSTALLED_MAX: Duration = Duration::from_secs(1);

@@ -1,8 +1,8 @@
-//! The way to other members: openraft's network over the managers' gRPC, with mutual TLS.
+//! The Raft transport: openraft's network traits over gRPC with mutual TLS.
 //!
-//! Each peer has one connection per lane, so that a heartbeat or a vote never
-//! queues behind entries, and entries never behind a snapshot. Connections are
-//! made when they are first used; their work is done on raft's runtime.
+//! Each peer has one connection per lane, so that heartbeats and votes never queue behind entries,
+//! and entries never queue behind a snapshot. Connections are opened on first use and run on Raft's
+//! runtime.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -28,26 +28,26 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use crate::disk::entry_size;
+use crate::log_database::entry_size;
 use crate::snapshot;
 use crate::timing::{MIB_INSTALLED_MAX, MIB_SENT_MAX};
 use crate::types::{Peer, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
-/// No raft message is larger: a full append message, or one entry of the largest transaction.
+/// Maximum size of a Raft message in bytes. Fits a full append message or the largest transaction.
 pub(crate) const RAFT_MESSAGE_MAX: usize = 4 << 20;
-/// Pieces of a snapshot.
+/// Size of a snapshot chunk in bytes.
 const SNAPSHOT_PIECE: usize = 1 << 20;
-/// Connections that are kept; members are few, so more are left over from former ones.
+/// Maximum cached connections. Groups are small, so only former members can fill the cache.
 const CONNECTIONS_MAX: usize = 128;
-/// On an answer of a member that did not do what was asked, because it could
-/// not or does not lead: nothing was changed.
+/// Metadata key of an error response: the member did not execute the request, because it could not
+/// or is not the leader.
 pub(crate) const REFUSED: &str = "swarm-raft-refused";
-/// Beside it: the address of the leader, if known.
+/// Metadata key that accompanies [`REFUSED`]: the leader's address, if known.
 pub(crate) const LEADER: &str = "swarm-raft-leader";
-/// On an answer to a member that is one no longer, by what a quorum has committed.
+/// Metadata key of an error response: a quorum has committed the caller's removal from the group.
 pub(crate) const EXPELLED: &str = "swarm-raft-expelled";
 
-/// What a connection is for. The first two are urgent at the other side too.
+/// The purpose of a connection. `Control` and `Entries` use urgent connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     /// Heartbeats, votes, leadership transfer.
@@ -60,18 +60,18 @@ pub(crate) enum Lane {
     Requests,
 }
 
-/// Connections to other managers.
+/// The connection pool to other managers.
 #[derive(Clone)]
 pub(crate) struct Pool {
     identity: Arc<Identity>,
     runtime: Handle,
     channels: Arc<Mutex<HashMap<(String, Lane), Channel>>>,
-    /// Where each member is, by the newest membership.
-    places: Arc<Mutex<HashMap<u64, String>>>,
-    /// A member that takes nothing for so long is given up.
+    /// Each member's address in the latest membership.
+    addresses: Arc<Mutex<HashMap<u64, String>>>,
+    /// Time without progress after which a transfer to a member fails.
     stall: Duration,
-    /// Until when each member that is sent much may take nothing more.
-    moving: Arc<Mutex<HashMap<u64, Instant>>>,
+    /// Each receiving member's deadline for making further progress.
+    progress_deadlines: Arc<Mutex<HashMap<u64, Instant>>>,
 }
 
 impl Pool {
@@ -80,9 +80,9 @@ impl Pool {
             identity,
             runtime,
             channels: Arc::default(),
-            places: Arc::default(),
+            addresses: Arc::default(),
             stall,
-            moving: Arc::default(),
+            progress_deadlines: Arc::default(),
         }
     }
 
@@ -94,23 +94,23 @@ impl Pool {
         self.stall
     }
 
-    /// The member has just taken something.
-    pub(crate) fn moves(&self, raft_id: u64) {
-        self.works(raft_id, Duration::ZERO);
+    /// Records that a transfer to the member has made progress.
+    pub(crate) fn record_progress(&self, raft_id: u64) {
+        self.record_progress_with_delay(raft_id, Duration::ZERO);
     }
 
-    /// The member has just taken something that keeps it busy for so long.
-    fn works(&self, raft_id: u64, busy: Duration) {
+    /// Records progress, and allows the member an extra `busy` to process the received data.
+    fn record_progress_with_delay(&self, raft_id: u64, busy: Duration) {
         let until = Instant::now() + self.stall + busy;
-        let mut moving = self.moving.lock();
-        let known = moving.entry(raft_id).or_insert(until);
+        let mut progress_deadlines = self.progress_deadlines.lock();
+        let known = progress_deadlines.entry(raft_id).or_insert(until);
         *known = until.max(*known);
     }
 
-    /// Returns when the member has taken nothing for too long.
+    /// Waits until the member misses its progress deadline.
     pub(crate) async fn stalled(&self, raft_id: u64) {
         loop {
-            let until = self.moving.lock().get(&raft_id).copied();
+            let until = self.progress_deadlines.lock().get(&raft_id).copied();
             match until {
                 Some(until) if until > Instant::now() => tokio::time::sleep_until(until).await,
                 _ => return,
@@ -118,16 +118,16 @@ impl Pool {
         }
     }
 
-    /// A member is at this address from now on.
-    pub(crate) fn locate(&self, raft_id: u64, addr: &str) {
-        let mut places = self.places.lock();
-        if places.get(&raft_id).is_none_or(|known| known != addr) {
-            places.insert(raft_id, addr.to_owned());
+    /// Records a member's current address.
+    pub(crate) fn set_address(&self, raft_id: u64, addr: &str) {
+        let mut addresses = self.addresses.lock();
+        if addresses.get(&raft_id).is_none_or(|known| known != addr) {
+            addresses.insert(raft_id, addr.to_owned());
         }
     }
 
-    fn place_of(&self, raft_id: u64) -> Option<String> {
-        self.places.lock().get(&raft_id).cloned()
+    fn address_of(&self, raft_id: u64) -> Option<String> {
+        self.addresses.lock().get(&raft_id).cloned()
     }
 
     pub(crate) fn client(&self, addr: &str, lane: Lane) -> Result<RaftClient<Channel>, Status> {
@@ -136,7 +136,7 @@ impl Pool {
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                // The connection's own task is spawned where this guard says.
+                // The guard makes the channel spawn its background task on Raft's runtime.
                 let _guard = self.runtime.enter();
                 let channel = match lane {
                     Lane::Control | Lane::Entries => self.identity.urgent_channel(addr),
@@ -157,8 +157,8 @@ impl Pool {
     }
 }
 
-/// Whether the request has certainly not been acted on.
-pub(crate) fn not_done(status: &Status) -> bool {
+/// Returns whether the request was certainly not executed.
+pub(crate) fn was_not_executed(status: &Status) -> bool {
     if status.metadata().contains_key(REFUSED) {
         return true;
     }
@@ -172,21 +172,21 @@ pub(crate) fn not_done(status: &Status) -> bool {
     false
 }
 
-/// The address of the leader, when the one who refused knows it.
+/// Returns the leader's address from an error response, if it has one.
 pub(crate) fn leader_hint(status: &Status) -> Option<String> {
     let value = status.metadata().get(LEADER)?.to_str().ok()?;
     Some(value.to_owned())
 }
 
-/// Asked at each message to another member: after how long the same is to be sent once more, if
-/// at all. Raft must not mind, and simulations see to it.
+/// A simulation hook that tests Raft's tolerance of duplicate messages. It is called for each
+/// outgoing message, and returns the delay of the duplicate or `None` for no duplicate.
 #[derive(Clone)]
 pub struct Repeats(Arc<dyn Fn() -> Option<Duration> + Send + Sync>);
 
 impl Repeats {
-    /// Asks this.
-    pub fn new(ask: impl Fn() -> Option<Duration> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(ask))
+    /// Wraps the hook.
+    pub fn new(hook: impl Fn() -> Option<Duration> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(hook))
     }
 }
 
@@ -196,22 +196,22 @@ impl std::fmt::Debug for Repeats {
     }
 }
 
-/// Makes clients for openraft.
+/// openraft's factory of per-member clients.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) pool: Pool,
     pub(crate) from: u64,
     pub(crate) cluster_id: Arc<str>,
-    /// For a message with entries, which waits for the receiver's disk.
+    /// Base timeout of a message with entries, which waits for the receiver's disk.
     pub(crate) entries_timeout: Duration,
     pub(crate) repeats: Option<Repeats>,
 }
 
-/// One member, as the raft core sees it.
+/// The Raft core's client for one member.
 pub(crate) struct Remote {
     network: Network,
     to: u64,
-    /// Where it was when this was made.
+    /// The member's last known address.
     addr: String,
     lane: Lane,
 }
@@ -244,10 +244,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl Remote {
-    /// openraft keeps what it made for a member when only the member's address changes.
+    /// Returns a client for the member's current address. openraft keeps its `Remote` when only the
+    /// address changes.
     fn client(&mut self, lane: Lane) -> Result<RaftClient<Channel>, Status> {
         let pool = &self.network.pool;
-        if let Some(addr) = pool.place_of(self.to) {
+        if let Some(addr) = pool.address_of(self.to) {
             self.addr = addr;
         }
         pool.client(&self.addr, lane)
@@ -262,7 +263,7 @@ impl Remote {
         }
     }
 
-    /// One request and its answer, within a time.
+    /// Sends one request and decodes the response, with a timeout.
     async fn call<Q, A, F>(
         &mut self,
         lane: Lane,
@@ -285,23 +286,23 @@ impl Remote {
             .and_then(|repeats| (repeats.0)())
         {
             let again = send(client.clone(), message.clone());
-            // Ends with the call that it makes.
+            // The task ends with its request.
             drop(tokio::spawn(async move {
                 tokio::time::sleep(later).await;
                 drop(tokio::time::timeout(within, again).await);
             }));
         }
-        let answer = tokio::time::timeout(within, send(client, message))
+        let response = tokio::time::timeout(within, send(client, message))
             .await
             .map_err(|_| {
                 NetworkError::from_string(format!("{} did not answer within {within:?}", self.addr))
             })?
             .map_err(rpc_error)?
             .into_inner();
-        Ok(decode(&answer.body).map_err(|error| NetworkError::new(&error))?)
+        Ok(decode(&response.body).map_err(|error| NetworkError::new(&error))?)
     }
 
-    /// A request that no entries wait behind.
+    /// Sends a request on the control lane.
     async fn control<Q, A, F>(
         &mut self,
         request: &Q,
@@ -320,7 +321,7 @@ impl Remote {
 
 fn rpc_error(status: Status) -> RPCError<TypeConfig> {
     match status.code() {
-        // Nobody there, or not the member we mean: no use in trying again at once.
+        // The member is down, or another member has its address: back off before retrying.
         Code::Unavailable | Code::FailedPrecondition | Code::PermissionDenied => {
             RPCError::Unreachable(Unreachable::new(&status))
         }
@@ -336,7 +337,7 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // openraft offers one heartbeat interval, which a disk may well take.
+        // openraft suggests one heartbeat interval, which a disk sync alone can exceed.
         let within = match self.lane {
             Lane::Control => option.hard_ttl(),
             _ => {
@@ -400,13 +401,13 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         };
         let (pool, to) = (self.network.pool.clone(), self.to);
         let installing = MIB_INSTALLED_MAX.mul_f64(rest.len() as f64 / (1 << 20) as f64);
-        pool.moves(to);
-        // The next piece is asked for when there is room for it on the way.
+        pool.record_progress(to);
+        // The stream pulls the next chunk when flow control allows, which signals progress.
         let pieces = std::iter::once(first).chain(std::iter::from_fn(move || {
             let piece = rest.split_to(rest.len().min(SNAPSHOT_PIECE));
             match rest.is_empty() {
-                true => pool.works(to, installing),
-                false => pool.moves(to),
+                true => pool.record_progress_with_delay(to, installing),
+                false => pool.record_progress(to),
             }
             (!piece.is_empty()).then_some(SnapshotChunk {
                 header: None,
@@ -415,14 +416,14 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         }));
         let mut client = self.client(Lane::Snapshots).map_err(rpc_error)?;
         let sending = client.install_snapshot(futures::stream::iter(pieces));
-        let answer = tokio::select! {
-            answer = sending => answer.map_err(rpc_error)?.into_inner(),
+        let response = tokio::select! {
+            response = sending => response.map_err(rpc_error)?.into_inner(),
             closed = cancel => return Err(closed.into()),
             () = self.network.pool.stalled(self.to) => {
-                let reason = format!("{} takes nothing more of the snapshot", self.addr);
+                let reason = format!("the snapshot transfer to {} has stalled", self.addr);
                 return Err(NetworkError::from_string(reason).into());
             }
         };
-        Ok(decode(&answer.body).map_err(|error| NetworkError::new(&error))?)
+        Ok(decode(&response.body).map_err(|error| NetworkError::new(&error))?)
     }
 }

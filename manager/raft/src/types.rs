@@ -1,8 +1,7 @@
-//! What openraft is made of here: command, outcome, member, message codec.
+//! openraft's type configuration (command, outcome, peer) and the message codec.
 //!
-//! Pure. openraft's own messages go over the wire and to disk as postcard with
-//! a format version in front; postcard is positional, so a change of openraft's
-//! types is a new version.
+//! Pure. openraft's messages are sent and stored as postcard with a leading format version.
+//! Postcard is positional, so any change to openraft's types requires a new version.
 
 use std::fmt;
 use std::io;
@@ -15,8 +14,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use swarm_proto::v1::{Rejection, Transaction};
 
 openraft::declare_raft_types!(
-    /// The types this raft group is made of. One leader per term, so that a
-    /// term is enough to fence a leader's loops.
+    /// openraft's type configuration. Allows one leader per term, so that the term alone can fence
+    /// a leader's loops.
     pub TypeConfig:
         D = Command,
         R = Outcome,
@@ -32,7 +31,7 @@ pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfi
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Records>;
 
-/// A member's node and where it is reached.
+/// A member's node ID and address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Its node ID.
@@ -52,16 +51,16 @@ impl Command {
         Self(transaction.encode_to_vec().into())
     }
 
-    /// Encoded size in bytes.
+    /// Returns the encoded size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.0.len()
     }
 
-    /// The transaction.
+    /// Decodes the transaction.
     ///
     /// # Errors
-    /// The bytes are none: a damaged entry, or one of a newer build.
+    /// Fails if the entry is damaged or was written by a newer build.
     pub fn transaction(&self) -> Result<Transaction, prost::DecodeError> {
         Transaction::decode(self.0.clone())
     }
@@ -73,7 +72,7 @@ impl fmt::Display for Command {
     }
 }
 
-// Never the content: it may hold keys and secrets.
+// Never print the content, which may hold keys and secrets.
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -92,7 +91,7 @@ impl<'de> Deserialize<'de> for Command {
     }
 }
 
-/// What apply said of a transaction; of an entry without one, that it is applied.
+/// The result of applying an entry. Always `Ok` for an entry without a transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outcome(pub Result<(), Rejection>);
 
@@ -135,36 +134,36 @@ impl serde::de::Visitor<'_> for BytesVisitor {
 /// Version of the encoding of openraft's types, on the wire and inside records.
 const FORMAT: u8 = 1;
 
-/// The encoded state of a snapshot, on its way through openraft.
+/// The encoded state of a snapshot, as passed through openraft.
 #[derive(Clone)]
 pub enum Records {
-    /// They have been received.
-    Here(Bytes),
-    /// In the member's newest file. openraft asks for a snapshot at each start, and most often only wants
-    /// to know which entries it holds.
-    Filed(Arc<dyn Newest>),
+    /// Bytes received from the leader.
+    InMemory(Bytes),
+    /// The member's latest snapshot file, read on demand. openraft requests the snapshot at each
+    /// start, but usually needs only its metadata.
+    OnDisk(Arc<dyn SnapshotSource>),
 }
 
 impl std::fmt::Debug for Records {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Here(bytes) => write!(f, "{} bytes", bytes.len()),
-            Self::Filed(_) => f.write_str("in a file"),
+            Self::InMemory(bytes) => write!(f, "{} bytes", bytes.len()),
+            Self::OnDisk(_) => f.write_str("in a file"),
         }
     }
 }
 
-/// Where a member keeps its newest snapshot.
+/// The source of a member's latest snapshot.
 #[async_trait::async_trait]
-pub trait Newest: Send + Sync {
-    /// Reads it.
+pub trait SnapshotSource: Send + Sync {
+    /// Reads the snapshot's metadata and encoded state.
     async fn read(&self) -> io::Result<(SnapshotMeta, Bytes)>;
 }
 
-/// Why bytes are not a value of the expected type.
+/// An error in encoding or decoding a value.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodecError {
-    #[error("format {0} is newer than this build knows; upgrade this manager")]
+    #[error("format {0} is newer than this build supports; upgrade this manager")]
     Newer(u8),
     #[error("empty")]
     Empty,
@@ -178,12 +177,12 @@ impl From<CodecError> for io::Error {
     }
 }
 
-/// Format version, then postcard.
+/// Encodes a value as the format version followed by postcard.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, CodecError> {
     Ok(postcard::to_extend(value, vec![FORMAT])?)
 }
 
-/// The inverse of [`encode`].
+/// Decodes the output of [`encode`].
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     match bytes.split_first() {
         None => Err(CodecError::Empty),
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_with_a_sentence() {
+    fn a_newer_format_is_refused_with_an_explanation() {
         let error = decode::<u64>(&[9, 1]).unwrap_err();
         assert!(error.to_string().contains("newer"), "{error}");
         assert!(matches!(decode::<u64>(&[]), Err(CodecError::Empty)));

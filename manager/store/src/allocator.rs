@@ -1,11 +1,10 @@
-//! Hands out what is scarce: subnets, VNIs, virtual addresses, task addresses.
+//! Allocates subnets, VNIs, virtual IPs and task addresses.
 //!
-//! Called by apply only, so what it decides is as replicated as the log. It
-//! works on persistent structures: cloning is O(1), every step costs the
-//! logarithm of what is stored. An address that was given back is not given
-//! out again before all others of its range have been.
+//! Only apply calls the allocator, so every replica makes the same allocations. It uses persistent
+//! data structures: cloning is O(1) and each operation is O(log n). Addresses are allocated
+//! round-robin, so a released address is not reused before the rest of its range.
 
 mod ipam;
 mod ranges;
 
-pub(crate) use ipam::{Exhausted, Ipam, Names, Slot, Waiter, address_pools};
+pub(crate) use ipam::{Exhausted, Ipam, NameLookup, Slot, Waiter, address_pools};

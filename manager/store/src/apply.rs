@@ -1,9 +1,8 @@
-//! A transaction turns one state into the next, or is refused as a whole.
+//! Applies a transaction atomically: it yields the next state or is rejected as a whole.
 //!
-//! Pure and deterministic: the clock is the proposer's, identifiers are the
-//! proposer's, addresses come from the state. Work per action grows with the
-//! logarithm of what is stored; only a network that is made without a subnet may
-//! look at all networks and routes, to find a free one.
+//! Pure and deterministic: timestamps and IDs come from the proposer, addresses from the state.
+//! Each action is O(log n) in the size of the state, except that creating a network without a
+//! subnet may scan all networks and routes for a free one.
 
 use swarm_proto::museum::Bug;
 use swarm_proto::v1::rejection::Code;
@@ -11,42 +10,42 @@ use swarm_proto::v1::{Rejection, StoreAction, Transaction, store_action};
 
 use crate::draft::Draft;
 use crate::kinds;
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::{Applied, State};
 
 impl State {
-    /// The state after `transaction`, committed at `index`.
+    /// Returns the state after `transaction`, committed at `index`.
     ///
     /// # Errors
-    /// The first action that cannot be done, and why. Nothing is changed then;
-    /// the caller goes on with [`State::after_refusal`].
+    /// Fails with the rejection of the first invalid action. Nothing is changed, and the caller
+    /// continues with [`State::after_rejection`].
     pub fn apply(&self, index: u64, transaction: &Transaction) -> Result<Applied, Rejection> {
         if transaction.term != 0 && transaction.term < self.term {
-            return Err(refuse(
+            return Err(reject(
                 Code::StaleTerm,
                 format!(
-                    "the proposer led in term {}, but term {} has begun",
+                    "the proposer was leader in term {}, but the current term is {}",
                     transaction.term, self.term
                 ),
             ));
         }
-        let state = self.after_refusal(index, transaction);
+        let state = self.after_rejection(index, transaction);
         let mut draft = Draft::new(state, index, transaction.proposed_at);
         if Bug::AllocatedInMemory.is_back() && transaction.term > self.term {
-            draft.state.ipam.begin_afresh();
+            draft.state.ipam.release_all_addresses();
         }
-        for (place, action) in transaction.actions.iter().enumerate() {
+        for (position, action) in transaction.actions.iter().enumerate() {
             draft.act(action).map_err(|rejection| Rejection {
-                action: u32::try_from(place).unwrap_or(u32::MAX),
+                action: u32::try_from(position).unwrap_or(u32::MAX),
                 ..rejection
             })?;
         }
         Ok(draft.finish())
     }
 
-    /// The state after a transaction that was refused: the objects are the same.
+    /// Returns the state after a rejected transaction: only the index, term and level advance.
     #[must_use]
-    pub fn after_refusal(&self, index: u64, transaction: &Transaction) -> Self {
+    pub fn after_rejection(&self, index: u64, transaction: &Transaction) -> Self {
         let mut next = self.at_index(index);
         next.term = next.term.max(transaction.term);
         next.level = next.level.max(transaction.level);
@@ -67,8 +66,8 @@ impl Draft {
             Some(Action::TaskStatus(update)) => self.merge_status(update),
             Some(Action::NodeObservation(observation)) => self.observe(observation),
             Some(Action::Usage(report)) => {
-                self.note_usage(report);
-                self.note_restricted_volumes(report);
+                self.record_usage(report);
+                self.record_restricted_volumes(report);
                 Ok(())
             }
             Some(Action::AllocateRaftId(wanted)) => self.allocate_raft_id(wanted),
@@ -78,7 +77,7 @@ impl Draft {
             }
             Some(Action::CreateTasks(wanted)) => self.create_tasks(wanted),
             Some(Action::ApplyStaged(staged)) => self.apply_staged(staged),
-            None => Err(refuse(
+            None => Err(reject(
                 Code::Invalid,
                 "the action is empty or of a kind that this version does not know",
             )),

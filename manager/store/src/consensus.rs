@@ -1,4 +1,4 @@
-//! The seam between those who decide and the raft group that commits.
+//! The interface between the manager's logic and the Raft group that commits its transactions.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use tokio::sync::watch;
 
 use crate::{State, Store};
 
-/// Who leads, as this manager knows it.
+/// This manager's view of the current leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// Raft term.
     pub term: u64,
-    /// Whether this manager leads, and has applied everything committed before its term.
+    /// Whether this manager is the leader and has applied everything committed before its term.
     pub is_leader: bool,
     /// The leader's raft ID, node and API address, if known.
     pub leader: Option<Member>,
@@ -22,34 +22,34 @@ pub struct Leadership {
 /// A member of the raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Raft ID; never used again.
+    /// The Raft ID, which is never reused.
     pub raft_id: u64,
-    /// Its node.
+    /// The member's node ID.
     pub node_id: NodeId,
     /// host:port of its API.
     pub addr: String,
-    /// A voter, not a learner.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
-    /// The leader has heard from it lately. Only the leader knows; others say true.
+    /// Whether the member has responded to the leader recently. Always true on followers.
     pub reachable: bool,
 }
 
-/// Why a proposal has no known success.
+/// The reason why a proposal failed or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// Committed, but apply refused it: nothing was changed.
+    /// The transaction was committed but rejected by apply. Nothing was changed.
     #[error("{}", .0.message)]
     Rejected(Rejection),
-    /// There is no leader now, or none that can be reached: nothing was changed, try again.
+    /// No leader is reachable. Nothing was changed, so a retry is safe.
     #[error("the cluster has no leader: {0}")]
     NoLeader(String),
-    /// The connection or the leadership was lost on the way: it may or may not have been committed.
+    /// The connection or the leadership was lost. The transaction may or may not be committed.
     #[error("the outcome of the write is not known: {0}")]
     Unknown(String),
-    /// The cluster does not take this node for a manager any more: nothing was changed.
-    #[error("this manager may not write any more: {0}")]
+    /// The cluster no longer accepts this node as a manager. Nothing was changed.
+    #[error("this manager is no longer allowed to write: {0}")]
     Denied(String),
-    /// Over the size limit.
+    /// The transaction exceeds the size limit.
     #[error("the transaction has {size} bytes, more than {limit}")]
     TooLarge {
         /// Encoded size in bytes.
@@ -57,7 +57,7 @@ pub enum ProposeError {
         /// Limit in bytes.
         limit: usize,
     },
-    /// An older manager could not apply it: nothing was changed.
+    /// The transaction needs a feature level that a manager lacks. Nothing was changed.
     #[error("{0}")]
     TooNew(String),
     /// This manager is stopping.
@@ -65,10 +65,10 @@ pub enum ProposeError {
     Stopping,
 }
 
-/// Why a linearizable read could not be done.
+/// An error of a linearizable read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// No leader, or no quorum: try again.
+    /// There is no leader or no quorum. A retry may succeed.
     #[error("the cluster has no leader: {0}")]
     NoLeader(String),
     /// This manager is stopping.
@@ -76,49 +76,50 @@ pub enum ReadError {
     Stopping,
 }
 
-/// Why the membership was not changed.
+/// An error of a membership change.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MembershipError {
     /// The group would no longer be able to commit.
     #[error("can't remove member from the raft: this would result in a loss of quorum ({reason})")]
     QuorumLoss {
-        /// Who is unreachable, or that it is the last one.
+        /// The unreachable managers, or a note that this is the last manager.
         reason: String,
     },
     /// Only the leader changes membership.
-    #[error("this manager does not lead")]
+    #[error("this manager is not the leader")]
     NotLeader,
-    /// Anything else; try again.
+    /// Any other failure. A retry may succeed.
     #[error("membership change failed: {0}")]
     Failed(String),
 }
 
-/// What a manager's loops and APIs need of the raft group.
+/// The Raft operations that a manager's loops and APIs use.
 #[async_trait::async_trait]
 pub trait Consensus: Send + Sync + 'static {
-    /// This manager's replica.
+    /// Returns this manager's replica of the state.
     fn store(&self) -> &Arc<Store>;
 
-    /// Commits and applies; forwards to the leader from a follower. Returns the index.
+    /// Commits and applies a transaction, and returns its log index. Followers forward it to the
+    /// leader.
     async fn propose(&self, transaction: Transaction) -> Result<u64, ProposeError>;
 
-    /// The state with at least everything that was committed before this call.
+    /// Returns a state that includes everything committed before this call (a linearizable read).
     async fn read(&self) -> Result<Arc<State>, ReadError>;
 
-    /// Who leads, now and from now on.
+    /// Returns a receiver for the current leadership and its changes.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// The members of the raft group, as this manager knows them.
+    /// Returns this manager's view of the group's members.
     fn members(&self) -> Vec<Member>;
 
-    /// The members of the raft group, as the leader hears them.
-    async fn members_heard(&self) -> Result<Vec<Member>, ReadError>;
+    /// Returns the leader's view of the group's members, including their reachability.
+    async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError>;
 
     /// Leader only: makes `raft_id` (allocated before, see `AllocateRaftId`) a learner, waits until
     /// it has caught up, then makes it a voter.
     async fn add_member(&self, member: Member) -> Result<(), MembershipError>;
 
-    /// Leader only: takes a voter or learner out; refuses what would lose
-    /// quorum. A leader that removes itself hands leadership over first.
+    /// Leader only: removes a voter or learner, unless the group would lose its quorum. A leader
+    /// that removes itself transfers leadership first.
     async fn remove_member(&self, raft_id: u64) -> Result<(), MembershipError>;
 }

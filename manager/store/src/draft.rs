@@ -1,4 +1,5 @@
-//! The next state while a transaction is being applied, and the trait [`Kind`] that each kind of object implements.
+//! The working copy of the state while a transaction is applied, and the [`Kind`] trait that each
+//! kind of object implements.
 
 pub(crate) mod addresses;
 pub(crate) mod ports;
@@ -13,48 +14,49 @@ use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Meta, Rejection, Version};
 
 use crate::objects::{Event, Table};
-use crate::rejection::{check_id, not_found, refuse};
+use crate::rejection::{check_id, not_found, reject};
 use crate::state::{Applied, State};
 
-/// What a kind of object has of its own.
+/// The store logic specific to one kind of object.
 pub(crate) trait Kind: Table {
-    /// Makes it, or says why not.
+    /// Validates and creates the object.
     fn create(self, draft: &mut Draft) -> Result<(), Rejection>;
 
-    /// Writes it; its version is that which the caller has seen.
+    /// Validates and updates the object. Its version must be the one that the proposer read.
     fn update(self, draft: &mut Draft) -> Result<(), Rejection>;
 
-    /// Removes it; `expected` is the version that the caller has seen, 0 for any.
+    /// Removes the object. `expected` is the version that the proposer read, or 0 for any version.
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection>;
 
-    /// What is derived from it (indexes, addresses) follows a change; `None` is "not there". The state has the new one.
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>);
+    /// Updates derived data (indexes, addresses) after a change. `old` is `None` for a creation and
+    /// `new` for a removal. The state already reflects the change.
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>);
 
-    /// Puts it back, with what is derived from it, as a snapshot has it; or says what is wrong.
+    /// Restores the object and its derived data from a snapshot, or describes the inconsistency.
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String>;
 
-    /// Whether the state keeps its name, which no other of its kind may have.
-    fn has_own_name(&self) -> bool;
+    /// Returns whether the object is in the name index, where names are unique within a kind.
+    fn has_unique_name(&self) -> bool;
 
-    /// Identifiers of the objects that people may call so.
+    /// Returns the IDs of the objects with this name.
     fn named(state: &State, name: &str) -> Vec<String> {
         let id = state.id_of(Self::KIND, name);
         id.map(str::to_owned).into_iter().collect()
     }
 }
 
-/// The next state while it is being made. Thrown away when an action is refused.
+/// The next state under construction. Discarded if an action is rejected.
 pub(crate) struct Draft {
     pub(crate) state: State,
     index: u64,
     at: Option<Timestamp>,
     events: Vec<Event>,
-    /// Networks that have more free addresses than before.
+    /// Networks that have gained free addresses in this transaction.
     pub(crate) freed: BTreeSet<String>,
 }
 
 impl Draft {
-    /// What the log entry at `index` makes of a state; `at` is its proposer's time.
+    /// Starts a draft for the log entry at `index`. `at` is the proposer's timestamp.
     pub(crate) fn new(state: State, index: u64, at: Option<Timestamp>) -> Self {
         Self {
             state,
@@ -65,7 +67,7 @@ impl Draft {
         }
     }
 
-    /// Gives freed addresses to those who wait, and returns the new state and its events.
+    /// Assigns freed addresses to waiters, and returns the new state and its events.
     pub(crate) fn finish(mut self) -> Applied {
         self.serve_waiters();
         Applied {
@@ -74,32 +76,32 @@ impl Draft {
         }
     }
 
-    /// Index of the log entry that is being applied.
+    /// Returns the index of the log entry that is being applied.
     pub(crate) fn index(&self) -> u64 {
         self.index
     }
 
-    /// The proposer's time.
+    /// Returns the proposer's timestamp.
     pub(crate) fn at(&self) -> Option<Timestamp> {
         self.at
     }
 
-    /// Refuses an object that has no proper identifier, or one that is taken.
+    /// Rejects an object whose ID is invalid or already in use.
     pub(crate) fn check_new<K: Kind>(&self, new: &K) -> Result<(), Rejection> {
         let (kind, id) = (K::KIND.word(), new.id());
         check_id(kind, id)?;
         match K::all(&self.state.objects).contains_key(id) {
             true => {
                 let message = format!("{kind} {id} already exists");
-                Err(refuse(Code::AlreadyExists, message))
+                Err(reject(Code::AlreadyExists, message))
             }
             false => Ok(()),
         }
     }
 
-    /// The object as it is, for one who has seen it in the version `seen`. An object that this transaction has
-    /// already written is still known to its proposer under the version before.
-    pub(crate) fn known<K: Kind>(&self, id: &str, seen: Option<u64>) -> Result<Arc<K>, Rejection> {
+    /// Returns an object after checking that its version is `seen`, if given. For an object already
+    /// written in this transaction, the version from before the transaction is also accepted.
+    pub(crate) fn get_checked<K: Kind>(&self, id: &str, seen: Option<u64>) -> Result<Arc<K>, Rejection> {
         let object = K::all(&self.state.objects).get(id).cloned();
         let object = object.ok_or_else(|| not_found(K::KIND.word(), id))?;
         let Some(seen) = seen.filter(|_| !Bug::VersionUnchecked.is_back()) else {
@@ -112,23 +114,23 @@ impl Draft {
         };
         match object.version() == seen || (object.version() == self.index && as_seen()) {
             true => Ok(object),
-            false => Err(refuse(Code::OutOfSequence, "update out of sequence")),
+            false => Err(reject(Code::OutOfSequence, "update out of sequence")),
         }
     }
 
-    /// Writes an object, new or changed.
+    /// Inserts or replaces an object and records the event.
     pub(crate) fn put<K: Kind>(&mut self, new: K) {
         let new = Arc::new(new);
         let all = K::all_mut(&mut self.state.objects);
         let old = all.insert(K::Id::from(new.id()), new.clone());
-        K::follow(self, old.as_deref(), Some(&new));
+        K::update_derived(self, old.as_deref(), Some(&new));
         self.events.push(K::event(old, Some(new)));
     }
 
-    /// Takes an object out of the state.
-    pub(crate) fn forget<K: Kind>(&mut self, id: &str) {
+    /// Removes an object and records the event.
+    pub(crate) fn delete<K: Kind>(&mut self, id: &str) {
         if let Some(old) = K::all_mut(&mut self.state.objects).remove(id) {
-            K::follow(self, Some(&old), None);
+            K::update_derived(self, Some(&old), None);
             self.events.push(K::event(Some(old), None));
         }
     }

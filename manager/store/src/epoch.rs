@@ -1,8 +1,10 @@
-//! A new epoch: the state with which one manager goes on alone after a loss. No log leads to it.
+//! Builds the first state of a new epoch, from which a single manager continues after a disaster.
+//! No log entries lead to this state.
 //!
-//! An epoch is named by the log index at which it begins, and that is above every index of every earlier life of the
-//! cluster, also of lives that this manager knows nothing of. So the rules of every day keep the past out: agents refuse
-//! older assignments, a manager's certificate from before its demotion counts as a worker's, no version comes twice.
+//! An epoch is identified by its first log index, which is above every index of every earlier
+//! epoch, including epochs unknown to this manager. The ordinary rules therefore reject stale data:
+//! agents refuse older assignments, a manager's certificate from before its demotion counts as a
+//! worker's, and no object version repeats.
 
 use std::time::Duration;
 
@@ -16,33 +18,36 @@ use swarm_proto::v1::{
 };
 
 use crate::draft::{Draft, Kind as _};
-use crate::index::note;
+use crate::index::add_to_index;
 use crate::objects::{AnyObject, stored};
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
-/// More entries than any log takes in a second. Indexes stay below 2^53, which JSON carries, until the year 2242.
+/// An upper bound on log entries per second. Indexes stay below 2^53, the largest exact integer in
+/// JSON, until the year 2242.
 const ENTRIES_PER_SECOND: u64 = 1 << 20;
 
 impl State {
-    /// The index at which the cluster was last recovered or restored; 0 = never.
+    /// Returns the index at which the cluster was last recovered or restored, or 0 if it never was.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.cluster().map_or(0, |cluster| cluster.epoch)
     }
 
-    /// Whether the cluster waits for what its nodes hold.
+    /// Returns whether a recovery is waiting for the nodes to hand over their assignments.
     #[must_use]
     pub fn is_gathering(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.gathering)
     }
 
-    /// The first state of a new epoch, at `now` since 1970. `founder` is its only manager, at `addr` (host:port), and is
-    /// added if it is new; its `role_since` is the index that its certificate was issued from.
-    /// Nodes that are `gone` are removed, the others are workers and are awaited.
+    /// Returns the first state of a new epoch. `now` is the time since the Unix epoch.
+    ///
+    /// `founder` becomes the only manager, at `addr` (host:port), and is added if it is new. Its
+    /// `role_since` must be the index that its certificate was issued from. Nodes for which `gone`
+    /// returns true are removed; the others become workers that are expected to reconnect.
     ///
     /// # Errors
-    /// There is no cluster in this state.
+    /// Fails if this state has no cluster.
     pub fn begin_epoch(
         &self,
         founder: &Node,
@@ -52,7 +57,7 @@ impl State {
     ) -> Result<Self, Rejection> {
         let cluster = self
             .cluster()
-            .ok_or_else(|| refuse(Code::NotFound, "it holds no cluster"))?;
+            .ok_or_else(|| reject(Code::NotFound, "it holds no cluster"))?;
         let epoch = (now.as_secs() * ENTRIES_PER_SECOND).max(self.index + ENTRIES_PER_SECOND);
         let at = Timestamp::from(std::time::UNIX_EPOCH + now);
         let mut draft = Draft::new(self.at_index(epoch), epoch, Some(at));
@@ -61,24 +66,24 @@ impl State {
             meta: draft.updated_meta(&cluster.meta),
             epoch,
             gathering: false,
-            // Raft IDs of earlier lives are below their indexes.
+            // Raft IDs of earlier epochs are below their log indexes, so they cannot collide.
             next_raft_id: epoch + 1,
             ..Cluster::clone(cluster)
         });
         for node in self.nodes().filter(|node| node.id != founder.id) {
             if gone(node) {
                 if node.hostname() == founder.hostname() {
-                    self.pass_volumes(&mut draft, node, founder);
+                    self.move_volume_affinity(&mut draft, node, founder);
                 }
                 Node::remove(&mut draft, &node.id, 0)?;
             } else {
-                awaited(node, NodeRole::Worker).update(&mut draft)?;
+                awaiting_reconnect(node, NodeRole::Worker).update(&mut draft)?;
             }
         }
         if self.node(&founder.id).is_none() {
             founder.clone().create(&mut draft)?;
         }
-        let known = draft.known::<Node>(&founder.id, None)?;
+        let known = draft.get_checked::<Node>(&founder.id, None)?;
         draft.put(Node {
             meta: draft.updated_meta(&known.meta),
             manager_status: Some(ManagerStatus {
@@ -89,15 +94,17 @@ impl State {
                 addr: addr.to_owned(),
                 ..ManagerStatus::default()
             }),
-            // Its certificate counts, whatever the end of its log has said of its role. Those from before its promotion do not.
+            // Keep the founder's certificate valid, even if the end of its log changed its role.
+            // Certificates from before its promotion remain revoked.
             role_since: known.role_since.min(founder.role_since),
-            ..awaited(&known, NodeRole::Manager)
+            ..awaiting_reconnect(&known, NodeRole::Manager)
         });
         Ok(draft.finish().state)
     }
 
-    /// Tasks say on which node the volumes of their slots are. Those of `old` are now on `new`: it is the same host.
-    fn pass_volumes(&self, draft: &mut Draft, old: &Node, new: &Node) {
+    /// Moves the volume affinity of slots, which their tasks record, from node `old` to node `new`.
+    /// Both nodes are the same host.
+    fn move_volume_affinity(&self, draft: &mut Draft, old: &Node, new: &Node) {
         for task in self
             .tasks()
             .filter(|task| task.node_id == old.id && task.slot != 0)
@@ -113,11 +120,11 @@ impl State {
         }
     }
 
-    /// Takes in an object as it is, with the addresses that it has. Kinds must come in the order of
-    /// [`swarm_proto::KINDS`].
+    /// Imports an object unchanged, with its existing addresses. Objects must be imported in the
+    /// order of [`swarm_proto::KINDS`].
     ///
     /// # Errors
-    /// Its name, or an address of it, is another's. Nothing is changed then.
+    /// Fails without changes if its name or one of its addresses is already in use.
     pub fn adopt(&mut self, object: Object, name: &str) -> Result<(), String> {
         let creation = StoreAction {
             action: Some(store_action::Action::Create(object.clone())),
@@ -126,14 +133,14 @@ impl State {
             actions: vec![creation],
             ..Transaction::default()
         });
-        let object = stored(object).ok_or("it is of no known kind")?;
+        let object = stored(object).ok_or("the object's kind is unknown")?;
         if self.id_of(object.kind(), name).is_some() {
-            return Err("another one has its name".to_owned());
+            return Err("its name is already in use".to_owned());
         }
         let mut next = self.clone();
         next.level = next.level.max(needed);
         if let AnyObject::Task(task) = &object {
-            note(
+            add_to_index(
                 &mut next.tasks_by_service,
                 &task.service_id,
                 (&task.id).into(),
@@ -145,8 +152,8 @@ impl State {
     }
 }
 
-/// A node with this role, of which it is not known whether it is there. One that was down stays so.
-fn awaited(node: &Node, role: NodeRole) -> Node {
+/// Returns the node with the given role and an Unknown status. A node that was Down stays Down.
+fn awaiting_reconnect(node: &Node, role: NodeRole) -> Node {
     let mut node = Node {
         role: role.into(),
         manager_status: None,

@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: bytes of a snapshot, and transactions of any content.
+//! Entry points for fuzzing: snapshot bytes and arbitrary transactions.
 //!
-//! Each function takes what somebody else may send and panics when a rule is
-//! broken; `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is violated; `seeds` returns
+//! valid inputs. Built only with the `fuzzing` feature.
 
 use prost::Message as _;
 use swarm_proto::v1::{Cluster, EndpointMode, EndpointSpec, NodeState, TaskState, Transaction};
@@ -11,10 +11,10 @@ use crate::testing::{
 };
 use crate::{ObjectKind, State};
 
-/// Transactions of one input: enough for things to meet, few enough to be fast.
+/// Maximum transactions per input: enough for them to interact, few enough to be fast.
 const TRANSACTIONS: usize = 24;
 
-/// A snapshot's bytes: what is read is written back to something that reads the same.
+/// Fuzzes the snapshot decoder. A decoded state must survive a round trip.
 pub fn snapshot_state(data: &[u8]) {
     let Ok(state) = State::decode(data) else {
         return;
@@ -23,7 +23,7 @@ pub fn snapshot_state(data: &[u8]) {
     let again = State::decode(&written[..]).expect("just written");
     assert!(again == state, "{again:#?}\n{state:#?}");
     assert_eq!(again.encode(), written);
-    // Whatever was read can be worked with.
+    // Applying transactions to a decoded state must not panic.
     for id in state.tasks().map(|task| task.id.clone()) {
         let removal = transaction([remove(ObjectKind::Task, &id)]);
         let _ = state.apply(state.index().saturating_add(1), &removal);
@@ -34,8 +34,8 @@ pub fn snapshot_state(data: &[u8]) {
     }
 }
 
-/// Transactions, each with its length before it: none panics, one that is refused
-/// changes nothing, and the state afterwards survives a snapshot.
+/// Fuzzes apply with length-prefixed transactions: none may panic, a rejected one must change
+/// nothing, and the final state must survive a snapshot round trip.
 pub fn transactions(mut data: &[u8]) {
     let mut state = State::default();
     for index in 1..=TRANSACTIONS as u64 {
@@ -49,22 +49,22 @@ pub fn transactions(mut data: &[u8]) {
                 applied.state
             }
             Err(rejection) => {
-                let place = rejection.action as usize;
-                assert!(place == 0 || place < transaction.actions.len());
-                let next = state.after_refusal(index, &transaction);
+                let position = rejection.action as usize;
+                assert!(position == 0 || position < transaction.actions.len());
+                let next = state.after_rejection(index, &transaction);
                 assert!(next.at_index(0).tasks().eq(state.tasks()));
                 next
             }
         };
     }
-    check_holdings(&state);
+    check_allocations(&state);
     let written = state.encode();
     let read = State::decode(&written[..]).expect("just written");
     assert!(read == state, "{read:#?}\n{state:#?}");
 }
 
-/// No VNI is there twice and no two subnets overlap.
-fn check_holdings(state: &State) {
+/// Asserts that VNIs are unique and that no two subnets overlap.
+fn check_allocations(state: &State) {
     let mut vnis = std::collections::BTreeSet::new();
     let mut subnets: Vec<ipnet::IpNet> = Vec::new();
     for subnet in state.networks().flat_map(|network| &network.subnets) {

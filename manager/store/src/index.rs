@@ -1,4 +1,4 @@
-//! What is derived from the objects: who has a name, and sets of identifiers by what they belong to.
+//! Secondary indexes derived from the objects: IDs by name, and sets of IDs by owner.
 
 use std::borrow::Borrow;
 
@@ -8,17 +8,17 @@ use swarm_proto::v1::ObjectKind;
 use crate::state::State;
 
 impl State {
-    /// The identifier of the object that has this name, of those kinds whose names are unique.
+    /// Returns the ID of the object with this name. Works only for kinds with unique names.
     pub(crate) fn id_of(&self, kind: ObjectKind, name: &str) -> Option<&str> {
         self.names.get(&kind)?.get(name).map(String::as_str)
     }
 
-    pub(crate) fn note_name(&mut self, kind: ObjectKind, name: &str, id: &str) {
+    pub(crate) fn index_name(&mut self, kind: ObjectKind, name: &str, id: &str) {
         let names = self.names.entry(kind).or_default();
         names.insert(name.to_owned(), id.to_owned());
     }
 
-    pub(crate) fn forget_name(&mut self, kind: ObjectKind, name: &str) {
+    pub(crate) fn unindex_name(&mut self, kind: ObjectKind, name: &str) {
         if let Some(names) = self.names.get_mut(&kind) {
             names.remove(name);
             if names.is_empty() {
@@ -28,8 +28,8 @@ impl State {
     }
 }
 
-/// Puts `value` into the set at `key`.
-pub(crate) fn note<K, V>(index: &mut OrdMap<K, OrdSet<V>>, key: &str, value: V)
+/// Adds `value` to the set at `key`.
+pub(crate) fn add_to_index<K, V>(index: &mut OrdMap<K, OrdSet<V>>, key: &str, value: V)
 where
     K: Ord + Clone + Borrow<str> + for<'a> From<&'a str>,
     V: Ord + Clone,
@@ -44,8 +44,8 @@ where
     }
 }
 
-/// Takes `value` out of the set at `key`.
-pub(crate) fn forget<K, V>(index: &mut OrdMap<K, OrdSet<V>>, key: &str, value: &str)
+/// Removes `value` from the set at `key`, and drops the set if it becomes empty.
+pub(crate) fn remove_from_index<K, V>(index: &mut OrdMap<K, OrdSet<V>>, key: &str, value: &str)
 where
     K: Ord + Clone + Borrow<str>,
     V: Ord + Clone + Borrow<str>,

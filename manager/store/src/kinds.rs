@@ -1,5 +1,5 @@
-//! Implements [`Kind`] for each kind of object, in one file each, and calls the right one for an action.
-//! The list of kinds is in `proto/src/kinds.rs`.
+//! Implements [`Kind`] for each kind of object, in one file each, and calls the right one for an
+//! action. The list of kinds is in `proto/src/kinds.rs`.
 
 mod cluster;
 mod cluster_container;
@@ -26,13 +26,13 @@ use swarm_proto::v1::{
 
 use crate::draft::{Draft, Kind};
 use crate::objects::{AnyObject, Table as _};
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
 macro_rules! rules {
     ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
         impl AnyObject {
-            /// Puts it back into a state, as a snapshot has it; or says what is wrong.
+            /// Restores the object into `state` from a snapshot, or describes the inconsistency.
             pub(crate) fn restore(self, state: &mut State) -> Result<(), String> {
                 match self {
                     $(Self::$Kind(object) => object.restore(state),)*
@@ -40,23 +40,23 @@ macro_rules! rules {
             }
         }
 
-        /// How many objects have a name that no other of their kind may have.
+        /// Counts the objects that belong in the name index.
         pub(crate) fn names(state: &State) -> usize {
             let objects = &state.objects;
-            0 $(+ $Kind::all(objects).values().filter(|object| object.has_own_name()).count())*
+            0 $(+ $Kind::all(objects).values().filter(|object| object.has_unique_name()).count())*
         }
 
         pub(crate) fn create(draft: &mut Draft, object: &Object) -> Result<(), Rejection> {
             match &object.object {
                 $(Some(object::Object::$Kind(new)) => new.clone().create(draft),)*
-                None => Err(refuse(Code::Invalid, "the object to create is missing")),
+                None => Err(reject(Code::Invalid, "the object to create is missing")),
             }
         }
 
         pub(crate) fn update(draft: &mut Draft, object: &Object) -> Result<(), Rejection> {
             match &object.object {
                 $(Some(object::Object::$Kind(new)) => new.clone().update(draft),)*
-                None => Err(refuse(Code::Invalid, "the object to update is missing")),
+                None => Err(reject(Code::Invalid, "the object to update is missing")),
             }
         }
 
@@ -69,13 +69,13 @@ macro_rules! rules {
             match kind {
                 $(ObjectKind::$Kind => $Kind::remove(draft, id, expected),)*
                 ObjectKind::Unspecified => {
-                    Err(refuse(Code::Invalid, "the kind of the object to remove is missing"))
+                    Err(reject(Code::Invalid, "the kind of the object to remove is missing"))
                 }
             }
         }
 
-        /// Identifiers of the objects of a kind that `reference` may mean: the whole identifier, a name, or the beginning
-        /// of an identifier, in that order.
+        /// Returns the IDs of the objects of a kind that match `reference` as a full ID, a name or
+        /// an ID prefix, in that order of precedence.
         pub(crate) fn matching(state: &State, kind: ObjectKind, reference: &str) -> Vec<String> {
             match kind {
                 $(ObjectKind::$Kind => matching_of::<$Kind>(state, reference),)*
@@ -88,13 +88,12 @@ macro_rules! rules {
 swarm_proto::kinds!(rules);
 
 impl State {
-    /// The full ID that `reference` (full ID, full name, or unique ID prefix; in
-    /// that order) names, among objects of one kind. A node's name is its
-    /// hostname; a task's is "service.slot" (the one that is meant to run) or
-    /// "service.slot.id".
+    /// Resolves `reference` to the full ID of an object of the given kind. Tries a full ID, a full
+    /// name and a unique ID prefix, in that order. A node's name is its hostname. A task's name is
+    /// "service.slot.id", or "service.slot" for the task that should be running.
     ///
     /// # Errors
-    /// None or several objects match.
+    /// Fails if no object or more than one object matches.
     pub fn resolve(&self, kind: ObjectKind, reference: &str) -> Result<String, ResolveError> {
         let mut found = matching(self, kind, reference);
         let (kind, reference) = (kind.word(), reference.to_owned());
@@ -110,25 +109,25 @@ impl State {
     }
 }
 
-/// A reference that names not exactly one object.
+/// The error for a reference that does not match exactly one object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
     /// No object has this ID, name or prefix.
     #[error("{kind} {reference} not found")]
     NotFound {
-        /// "service", "node"…
+        /// The kind of object, such as "service" or "node".
         kind: &'static str,
-        /// As given.
+        /// The reference as given.
         reference: String,
     },
-    /// A prefix of several IDs.
+    /// Several objects match.
     #[error("{kind} {reference} is ambiguous ({matches} matches found)")]
     Ambiguous {
-        /// "service", "node"…
+        /// The kind of object, such as "service" or "node".
         kind: &'static str,
-        /// As given.
+        /// The reference as given.
         reference: String,
-        /// How many objects match.
+        /// The number of matching objects.
         matches: usize,
     },
 }

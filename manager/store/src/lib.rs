@@ -1,11 +1,10 @@
 //! The replicated state: immutable maps, transactions, allocation, watch.
 //!
-//! [`State`] is a value. [`State::apply`] is a pure function from a state and a
-//! transaction to the next state and its events: no clock, no randomness, no
-//! I/O, so every manager computes the same from the same log. Allocation
-//! (addresses, VNIs, VIPs) is part of it. [`Store`] holds the newest state and
-//! tells watchers what changed. [`Consensus`] is the seam to the raft group;
-//! [`testing::LocalConsensus`] stands in for it in tests.
+//! [`State`] is an immutable value. [`State::apply`] is a pure function from a state and a
+//! transaction to the next state and its events. It uses no clock, randomness or I/O, so every
+//! manager computes the same state from the same log. It also allocates addresses, VNIs and VIPs.
+//! [`Store`] holds the latest state and notifies watchers of changes. [`Consensus`] is the
+//! interface to the Raft group; [`testing::LocalConsensus`] replaces it in tests.
 
 mod allocator;
 mod apply;
@@ -18,8 +17,8 @@ mod index;
 mod kinds;
 mod objects;
 mod rejection;
+mod revocation;
 mod snapshot;
-mod standing;
 pub mod state;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]

@@ -1,4 +1,4 @@
-//! The objects of the cluster as the state holds them, made from the one list of kinds (`swarm_proto::kinds`).
+//! The state's object tables and change events, generated from `swarm_proto::kinds`.
 
 use std::borrow::Borrow;
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use swarm_proto::{
     StackRevisionId, StagedPartId, TaskId,
 };
 
-/// Where the objects of a kind are kept.
+/// Access to the table that stores one kind of object.
 pub(crate) trait Table: Clone {
     const KIND: ObjectKind;
     type Id: Ord + Clone + Borrow<str> + for<'a> From<&'a str>;
@@ -37,7 +37,7 @@ macro_rules! objects {
         }
 
         impl Objects {
-            /// All of one kind, by identifier.
+            /// Returns all objects of one kind in ID order.
             pub(crate) fn of_kind(
                 &self,
                 kind: ObjectKind,
@@ -60,7 +60,7 @@ macro_rules! objects {
                 0 $(+ self.$many.len())*
             }
 
-            /// What is different from earlier ones, one event for each object.
+            /// Returns one event for each object that differs from `before`.
             pub(crate) fn changes_since(&self, before: &Self) -> Vec<Event> {
                 let mut events = Vec::new();
                 $(events.extend(
@@ -70,7 +70,7 @@ macro_rules! objects {
             }
         }
 
-        /// An object as the state holds it.
+        /// A stored object of any kind.
         #[derive(Clone, Debug, PartialEq)]
         #[allow(missing_docs)] // one variant for each kind
         pub enum AnyObject {
@@ -78,7 +78,7 @@ macro_rules! objects {
         }
 
         impl AnyObject {
-            /// Its kind.
+            /// Returns the object's kind.
             #[must_use]
             pub fn kind(&self) -> ObjectKind {
                 match self {
@@ -86,7 +86,7 @@ macro_rules! objects {
                 }
             }
 
-            /// Its identifier.
+            /// Returns the object's ID.
             #[must_use]
             pub fn id(&self) -> &str {
                 match self {
@@ -94,7 +94,7 @@ macro_rules! objects {
                 }
             }
 
-            /// Index of the log entry that wrote it last.
+            /// Returns the index of the log entry that last wrote the object.
             #[must_use]
             pub fn version(&self) -> u64 {
                 match self {
@@ -102,14 +102,14 @@ macro_rules! objects {
                 }
             }
 
-            /// Bytes of its message.
+            /// Returns the size of the protobuf encoding in bytes.
             pub(crate) fn encoded_len(&self) -> usize {
                 match self {
                     $(Self::$Kind(object) => object.encoded_len(),)*
                 }
             }
 
-            /// Writes its message.
+            /// Appends the protobuf encoding to `to`.
             pub(crate) fn encode(&self, to: &mut Vec<u8>) {
                 match self {
                     $(Self::$Kind(object) => object.encode_raw(to),)*
@@ -125,15 +125,15 @@ macro_rules! objects {
             }
         }
 
-        /// `None` for an object of a kind that this build does not know.
+        /// Converts a protobuf object. Returns `None` if this build does not know its kind.
         pub(crate) fn stored(object: Object) -> Option<AnyObject> {
             Some(match object.object? {
                 $(object::Object::$Kind(object) => AnyObject::$Kind(Arc::new(object)),)*
             })
         }
 
-        /// One object's change, as watchers see it: before (`None` when it was created) and after (`None` when it was
-        /// removed).
+        /// A change to one object. `old` is `None` for a creation, and `new` is `None` for a
+        /// removal.
         #[derive(Clone, Debug, PartialEq)]
         #[allow(missing_docs)] // one variant for each kind, with `old` and `new` as said above
         pub enum Event {
@@ -141,7 +141,7 @@ macro_rules! objects {
         }
 
         impl Event {
-            /// The object as it was.
+            /// Returns the object before the change.
             #[must_use]
             pub fn before(&self) -> Option<AnyObject> {
                 match self {
@@ -149,7 +149,7 @@ macro_rules! objects {
                 }
             }
 
-            /// The object as it is.
+            /// Returns the object after the change.
             #[must_use]
             pub fn after(&self) -> Option<AnyObject> {
                 match self {
@@ -157,7 +157,7 @@ macro_rules! objects {
                 }
             }
 
-            /// The kind of the object.
+            /// Returns the object's kind.
             #[must_use]
             pub fn kind(&self) -> ObjectKind {
                 match self {
@@ -165,7 +165,7 @@ macro_rules! objects {
                 }
             }
 
-            /// The identifier of the object.
+            /// Returns the object's ID.
             #[must_use]
             pub fn id(&self) -> &str {
                 let id = match self {
@@ -204,7 +204,7 @@ macro_rules! objects {
 
 swarm_proto::kinds!(objects);
 
-/// The objects whose identifiers come after `id`.
+/// Returns the objects whose IDs sort after `id`.
 pub(crate) fn after<'a, K: Ord + Borrow<str>, T>(
     objects: &'a OrdMap<K, Arc<T>>,
     id: &str,

@@ -1,10 +1,10 @@
-//! Why a transaction is refused.
+//! Helpers that build the rejection of a transaction.
 
 use swarm_proto::v1::Rejection;
 use swarm_proto::v1::rejection::Code;
 
-/// Why an action cannot be done; its place in the list is filled in by `State::apply`.
-pub(crate) fn refuse(code: Code, message: impl Into<String>) -> Rejection {
+/// Builds a rejection. `State::apply` fills in the index of the rejected action.
+pub(crate) fn reject(code: Code, message: impl Into<String>) -> Rejection {
     Rejection {
         code: code.into(),
         message: message.into(),
@@ -13,15 +13,15 @@ pub(crate) fn refuse(code: Code, message: impl Into<String>) -> Rejection {
 }
 
 pub(crate) fn not_found(kind: &str, id: &str) -> Rejection {
-    refuse(Code::NotFound, format!("{kind} {id} not found"))
+    reject(Code::NotFound, format!("{kind} {id} not found"))
 }
 
-/// Identifiers are made by proposers, and so is their form. A bound keeps keys small.
+/// Checks the length of an ID, to keep keys small. Its format is up to the proposer.
 pub(crate) fn check_id(kind: &str, id: &str) -> Result<(), Rejection> {
     match id.is_empty() || id.len() > 64 {
         true => {
-            let message = format!("the ID of the {kind} has not 1 to 64 bytes");
-            Err(refuse(Code::Invalid, message))
+            let message = format!("the ID of the {kind} must be 1 to 64 bytes long");
+            Err(reject(Code::Invalid, message))
         }
         false => Ok(()),
     }

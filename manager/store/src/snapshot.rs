@@ -1,8 +1,7 @@
-//! The whole state as bytes, and back.
+//! Encodes the whole state as a snapshot, and decodes it.
 //!
-//! Only objects and what cannot be derived from them is written; indexes and
-//! free addresses are rebuilt on reading, which also checks that nothing is
-//! held twice.
+//! A snapshot holds only the objects and the data that cannot be derived from them. Decoding
+//! rebuilds the indexes and free addresses, and checks that nothing is allocated twice.
 
 mod numeric_cursors;
 
@@ -26,68 +25,72 @@ use crate::kinds;
 use crate::objects::{AnyObject, stored};
 use crate::state::State;
 
-/// Version of the records. One more when a reader of the version before would misread them; what it would only not know
-/// has a feature level instead.
+/// The snapshot format version. Increment it if an older reader would misread the records; mere
+/// additions use a feature level instead.
 const FORMAT: u32 = 3;
-/// Format of the first release: the last with [`numeric_cursors`]. Format 1 is the same without shared specs.
+/// Format of the first release: the last with [`numeric_cursors`]. Format 1 is the same without
+/// shared specs.
 const UNVERSIONED_FORMAT: u32 = 2;
-/// Bytes that are encoded or decoded in one go (and the record that has the last of them).
+/// Target size of a piece in bytes. A piece ends with the record that reaches this size.
 const PIECE: usize = 256 << 10;
-/// Threads that decode, at most: one puts together what a few decode.
+/// Maximum decoder threads. A single thread assembles their output, so more would not help.
 const THREADS_MAX: usize = 4;
-/// Pieces that each of them may be ahead.
+/// Maximum decoded pieces queued per decoder thread.
 const AHEAD: usize = 4;
-/// No record is larger: an object has at most about 1 MiB.
+/// Maximum size of a record in bytes. An object has at most about 1 MiB.
 const RECORD_MAX: u64 = 16 << 20;
-/// No piece of [`State::pieces`] has more bytes: a record, with its length, behind almost enough others.
+/// Maximum size of a piece from [`State::pieces`] in bytes: an almost full piece plus the largest
+/// record and its length prefix.
 pub const PIECE_MAX: usize = PIECE + RECORD_MAX as usize + 5;
 
-/// Numbers of fields in store.proto: those of an object in a record, and of whose spec it has. The field of an object's
-/// kind is the kind's number. A million objects are encoded where they are, not copied first.
+/// Field numbers of `SnapshotRecord` in store.proto: the object, and the source of a task's spec.
+/// Within `Object`, the field number equals the kind's number. Records are encoded by hand, so that
+/// a million objects need not be copied first.
 const RECORD_OBJECT: u32 = 2;
 const RECORD_SPEC: u32 = 6;
-/// The first fields of a task: its spec is cut out from behind the others.
+/// Field numbers of a task's first fields, used to locate its spec and cut it from the encoding.
 mod task_fields {
     pub(super) const ID: u32 = 1;
     pub(super) const META: u32 = 2;
     pub(super) const SPEC: u32 = 3;
 }
 
-/// Why a snapshot cannot be read.
+/// An error in decoding a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// It holds what only newer builds know.
+    /// The snapshot needs a higher feature level than this build has.
     #[error(
         "the cluster's state needs feature level {needed}, and this build has {LEVEL}: upgrade this manager"
     )]
-    Beyond {
-        /// The level that it needs.
+    FeatureLevel {
+        /// The required feature level.
         needed: u32,
     },
-    /// Another version of swarm has written it.
+    /// The snapshot has an unsupported format version.
     #[error(
         "the snapshot has format {found}, and this version of swarm reads formats 1 to {FORMAT}: upgrade this manager"
     )]
     Format {
-        /// As written.
+        /// The format version in the snapshot.
         found: u32,
     },
-    /// It is cut off, damaged, or contradicts itself.
+    /// The snapshot is truncated, corrupt or inconsistent.
     #[error("the snapshot is damaged: {0}")]
     Damaged(String),
 }
 
 impl State {
-    /// The state as bytes. Equal states give equal bytes.
+    /// Encodes the state. Equal states give equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.pieces().collect::<Vec<_>>().concat()
     }
 
-    /// The same bytes, one piece of whole records after the other: a state of a million tasks has hundreds of
-    /// megabytes, which are never in memory at once. Takes a microsecond or two for each object.
+    /// Encodes the state incrementally, in pieces of whole records. A state of a million tasks has
+    /// hundreds of megabytes, which are never in memory at once. Takes 1 to 2 µs per object.
     pub fn pieces(&self) -> impl Iterator<Item = Vec<u8>> + Send + '_ {
-        // The leader sends its snapshot to followers as it is stored.
+        // The leader sends its stored snapshot unchanged, so every follower must be able to read
+        // it.
         let format = match self.has_unversioned_manager() {
             true => UNVERSIONED_FORMAT,
             false => FORMAT,
@@ -109,7 +112,7 @@ impl State {
         })
     }
 
-    /// All that is written, in order, but the end.
+    /// Returns all items of the snapshot in order, except the end marker.
     fn items(&self, format: u32) -> impl Iterator<Item = Item> + Send {
         let header = SnapshotHeader {
             format,
@@ -118,7 +121,7 @@ impl State {
             turns: self.ipam.next_turn(),
             level: self.level,
         };
-        // Neighbours are of one service, most of them.
+        // Adjacent tasks usually belong to the same service, so cache the lookup.
         let mut last: Option<&Service> = None;
         let objects = self.objects().map(move |object| {
             let AnyObject::Task(task) = &object else {
@@ -127,15 +130,15 @@ impl State {
             if last.is_none_or(|service| service.id != task.service_id) {
                 last = self.service(&task.service_id).map(|service| &**service);
             }
-            let spec = place_of_spec(task, last);
+            let spec = spec_source(task, last);
             Item::Object(object, spec)
         });
         let cursors = self.ipam.cursors().map(|(network, next)| SnapshotCursors {
             network_id: network.to_string(),
             next,
         });
-        let waiting = self.ipam.waiting().map(|(who, network, turn)| {
-            let (kind, id) = match who {
+        let waiting = self.ipam.waiting().map(|(queued, network, turn)| {
+            let (kind, id) = match queued {
                 Waiter::Task(id) => (ObjectKind::Task, id.to_string()),
                 Waiter::Service(id) => (ObjectKind::Service, id.to_string()),
             };
@@ -154,21 +157,21 @@ impl State {
             .chain(waiting.map(Item::Waiter))
     }
 
-    /// Reads what [`State::encode`] has written.
+    /// Decodes the output of [`State::encode`].
     ///
     /// # Errors
-    /// See [`DecodeError`].
+    /// Fails if the snapshot is damaged or too new; see [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::decode_pieces(&split(bytes)?, |piece| Ok(*piece))
     }
 
-    /// Reads what [`State::pieces`] has given. `open` gets at the bytes of a piece.
+    /// Decodes the output of [`State::pieces`]. `open` returns the bytes of a piece.
     ///
-    /// Pieces are opened and decoded by as many threads as the machine has cores, each in turn; the state is put
-    /// together from them in order.
+    /// Pieces are opened and decoded round-robin by one thread per core (at most four), and the
+    /// state is assembled from them in order.
     ///
     /// # Errors
-    /// See [`DecodeError`]; what `open` says is [`DecodeError::Damaged`].
+    /// Fails as [`State::decode`] does. An error from `open` becomes [`DecodeError::Damaged`].
     pub fn decode_pieces<P: Sync, B: AsRef<[u8]>>(
         pieces: &[P],
         open: impl Fn(&P) -> Result<B, String> + Sync,
@@ -176,28 +179,28 @@ impl State {
         let open = |piece: &P| open(piece).map_err(DecodeError::Damaged);
         let (first, pieces) = pieces.split_first().ok_or_else(|| damaged("it is empty"))?;
         let first = open(first)?;
-        // Whether this build can read it comes before anything else.
+        // Check the format and feature level before decoding anything else.
         let (header, rest) = split_record(first.as_ref())?;
         let Record::Header(header) = read_record(header, FORMAT)? else {
             return Err(damaged("it does not begin with a header"));
         };
         let format = header.format;
-        let mut restoring = Restoring::new(header)?;
-        restoring.take(records(rest, format)?)?;
+        let mut restorer = Restorer::new(header)?;
+        restorer.take(records(rest, format)?)?;
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = threads.min(THREADS_MAX).min(pieces.len());
         if threads < 2 {
             for piece in pieces {
-                restoring.take(records(open(piece)?.as_ref(), format)?)?;
+                restorer.take(records(open(piece)?.as_ref(), format)?)?;
             }
-            return restoring.finish();
+            return restorer.finish();
         }
         std::thread::scope(|scope| {
             let workers = (0..threads).map(|worker| {
                 let (decoded, taken) = sync_channel(AHEAD);
                 let mut mine = pieces.iter().skip(worker).step_by(threads);
                 let read = |piece| records(open(piece)?.as_ref(), format);
-                // Once one is damaged nobody takes the others.
+                // After a damaged piece the receiver is dropped, which ends this thread.
                 let decode = move || mine.try_for_each(|piece| decoded.send(read(piece)));
                 let spawned = std::thread::Builder::new().spawn_scoped(scope, decode);
                 spawned.ok().map(|_| taken)
@@ -205,20 +208,21 @@ impl State {
             let workers: Vec<_> = workers.collect();
             for (number, piece) in pieces.iter().enumerate() {
                 let Some(worker) = &workers[number % threads] else {
-                    // The host had no thread to spare.
-                    restoring.take(records(open(piece)?.as_ref(), format)?)?;
+                    // The thread could not be created, so decode the piece here.
+                    restorer.take(records(open(piece)?.as_ref(), format)?)?;
                     continue;
                 };
                 let decoded = worker.recv();
-                restoring.take(decoded.map_err(|_| damaged("it cannot be decoded"))??)?;
+                restorer.take(decoded.map_err(|_| damaged("it cannot be decoded"))??)?;
             }
-            restoring.finish()
+            restorer.finish()
         })
     }
 }
 
-/// Where to find a task's spec: most have that of `service`, if that is theirs.
-fn place_of_spec(task: &Task, service: Option<&Service>) -> SnapshotSpec {
+/// Returns where a task's spec is stored. Most tasks share a spec of their service, so that it is
+/// encoded only once.
+fn spec_source(task: &Task, service: Option<&Service>) -> SnapshotSpec {
     let service = service.filter(|service| service.id == task.service_id);
     let wanted = |found: SnapshotSpec| {
         task.spec.is_some()
@@ -243,7 +247,7 @@ fn damaged(what: &str) -> DecodeError {
     DecodeError::Damaged(what.into())
 }
 
-/// A record as it is put into the state.
+/// A decoded record.
 enum Record {
     Header(SnapshotHeader),
     Object(AnyObject, SnapshotSpec),
@@ -252,29 +256,29 @@ enum Record {
     End(SnapshotEnd),
 }
 
-/// A service of which some tasks come one after the other, as most do: what was made together has neighbouring
-/// identifiers.
-struct Family {
+/// The service whose tasks are being restored. A service's tasks are mostly consecutive, because
+/// tasks created together have adjacent IDs.
+struct ServiceGroup {
     id: ServiceId,
     service: Option<Arc<Service>>,
-    /// Those so far. They are missing in the state meanwhile.
+    /// The service's task index so far. It is moved back into the state when the service changes.
     tasks: OrdSet<TaskId>,
-    /// Of the last one. They share them in memory.
+    /// The previous task's annotations, shared in memory with following tasks that have equal ones.
     annotations: Option<Shared<Annotations>>,
 }
 
-/// A state that is being put together.
-struct Restoring {
+/// A state that is being restored from records.
+struct Restorer {
     state: State,
-    /// Of the last task.
-    family: Option<Family>,
-    /// Between header and end.
+    /// The service of the previous task.
+    group: Option<ServiceGroup>,
+    /// Number of records read after the header.
     records: u64,
     ended: bool,
 }
 
-impl Restoring {
-    /// Begins with the header.
+impl Restorer {
+    /// Validates the header and starts an empty state.
     fn new(header: SnapshotHeader) -> Result<Self, DecodeError> {
         if !(1..=FORMAT).contains(&header.format) {
             return Err(DecodeError::Format {
@@ -282,7 +286,7 @@ impl Restoring {
             });
         }
         if header.level > LEVEL {
-            return Err(DecodeError::Beyond {
+            return Err(DecodeError::FeatureLevel {
                 needed: header.level,
             });
         }
@@ -295,7 +299,7 @@ impl Restoring {
         state.ipam.restore_next_turn(header.turns);
         Ok(Self {
             state,
-            family: None,
+            group: None,
             records: 0,
             ended: false,
         })
@@ -308,13 +312,13 @@ impl Restoring {
 
     fn take_one(&mut self, record: Record) -> Result<(), DecodeError> {
         if self.ended {
-            return Err(damaged("something follows its end"));
+            return Err(damaged("data follows the end record"));
         }
         match record {
             Record::Header(_) => return Err(damaged("two headers")),
             Record::Object(mut object, spec) => {
                 if let AnyObject::Task(task) = &mut object {
-                    self.join_family(Arc::make_mut(task), spec)?;
+                    self.enter_service_group(Arc::make_mut(task), spec)?;
                 }
                 let restored = object.restore(&mut self.state);
                 restored.map_err(DecodeError::Damaged)?;
@@ -325,15 +329,15 @@ impl Restoring {
             }
             Record::Waiter(waiter) => {
                 let wanted = waiter.r#ref.unwrap_or_default();
-                let who = match wanted.kind() {
+                let queued = match wanted.kind() {
                     ObjectKind::Task => Waiter::Task(TaskId::from(wanted.id)),
                     ObjectKind::Service => Waiter::Service(ServiceId::from(wanted.id)),
                     _ => return Err(damaged("a waiter of an unknown kind")),
                 };
                 let network = NetworkId::from(waiter.network_id);
                 let ipam = &mut self.state.ipam;
-                if !ipam.restore_waiting(who, network, waiter.turn) {
-                    return Err(damaged("one waits twice for an address"));
+                if !ipam.restore_waiting(queued, network, waiter.turn) {
+                    return Err(damaged("the queue for addresses has a duplicate entry"));
                 }
             }
             Record::End(end) if end.records == self.records => self.ended = true,
@@ -343,16 +347,16 @@ impl Restoring {
         Ok(())
     }
 
-    /// Gives the task what it has of its service, and notes it there.
-    fn join_family(&mut self, task: &mut Task, spec: SnapshotSpec) -> Result<(), DecodeError> {
+    /// Gives the task its service's shared spec and annotations, and indexes it under the service.
+    fn enter_service_group(&mut self, task: &mut Task, spec: SnapshotSpec) -> Result<(), DecodeError> {
         if self
-            .family
+            .group
             .as_ref()
-            .is_none_or(|family| family.id.as_str() != task.service_id)
+            .is_none_or(|group| group.id.as_str() != task.service_id)
         {
-            self.leave_family();
+            self.flush_service_group();
             let state = &mut self.state;
-            self.family = Some(Family {
+            self.group = Some(ServiceGroup {
                 id: ServiceId::from(&task.service_id),
                 service: state.service(&task.service_id).cloned(),
                 tasks: state
@@ -362,28 +366,28 @@ impl Restoring {
                 annotations: None,
             });
         }
-        let Some(family) = &mut self.family else {
+        let Some(group) = &mut self.group else {
             return Ok(());
         };
         if spec != SnapshotSpec::Own {
-            let service = family.service.as_ref();
+            let service = group.service.as_ref();
             let spec = service.and_then(|service| spec_in(service, spec));
-            let spec = spec.ok_or_else(|| damaged("a task has the spec of no service"))?;
+            let spec = spec.ok_or_else(|| damaged("a task refers to a missing service spec"))?;
             task.spec = Some(spec.clone());
         }
         let annotations = &mut task.service_annotations;
-        if !Shared::share(annotations, family.annotations.as_ref()) {
-            family.annotations.clone_from(annotations);
+        if !Shared::share(annotations, group.annotations.as_ref()) {
+            group.annotations.clone_from(annotations);
         }
-        family.tasks.insert(TaskId::from(&task.id));
+        group.tasks.insert(TaskId::from(&task.id));
         Ok(())
     }
 
-    /// The next task is of another service.
-    fn leave_family(&mut self) {
-        if let Some(family) = self.family.take() {
+    /// Stores the current service's task index in the state.
+    fn flush_service_group(&mut self) {
+        if let Some(group) = self.group.take() {
             let tasks_by_service = &mut self.state.tasks_by_service;
-            tasks_by_service.insert(family.id, family.tasks);
+            tasks_by_service.insert(group.id, group.tasks);
         }
     }
 
@@ -391,19 +395,19 @@ impl Restoring {
         if !self.ended {
             return Err(damaged("it is cut off"));
         }
-        self.leave_family();
+        self.flush_service_group();
         let state = self.state;
         match state.names.values().map(OrdMap::len).sum::<usize>() == kinds::names(&state) {
             true => Ok(state),
-            false => Err(damaged("two objects have one name")),
+            false => Err(damaged("two objects have the same name")),
         }
     }
 }
 
-/// Pieces of whole records, of the bytes of a state.
+/// Splits an encoded state into pieces of whole records.
 ///
 /// # Errors
-/// They are not whole records.
+/// Fails if a record is truncated or too long.
 pub fn split(bytes: &[u8]) -> Result<Vec<&[u8]>, DecodeError> {
     let mut pieces = Vec::new();
     let mut rest = bytes;
@@ -420,7 +424,7 @@ pub fn split(bytes: &[u8]) -> Result<Vec<&[u8]>, DecodeError> {
     Ok(pieces)
 }
 
-/// All records of a piece.
+/// Decodes all records of a piece.
 fn records(mut piece: &[u8], format: u32) -> Result<Vec<Record>, DecodeError> {
     let mut records = Vec::new();
     while !piece.is_empty() {
@@ -455,17 +459,17 @@ fn read_record(record: &[u8], format: u32) -> Result<Record, DecodeError> {
     })
 }
 
-/// The first record, without its length, and what follows it.
+/// Splits off the first record. Returns it without its length prefix, and the remaining bytes.
 fn split_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let mut length = 0u64;
-    for place in 0..5 {
-        let byte = *bytes.get(place).ok_or_else(|| damaged("it is cut off"))?;
-        length |= u64::from(byte & 0x7f) << (7 * place);
+    for position in 0..5 {
+        let byte = *bytes.get(position).ok_or_else(|| damaged("it is cut off"))?;
+        length |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
             if length > RECORD_MAX {
                 break;
             }
-            let rest = &bytes[place + 1..];
+            let rest = &bytes[position + 1..];
             let length = usize::try_from(length).unwrap_or(usize::MAX);
             let split = rest.split_at_checked(length);
             return split.ok_or_else(|| damaged("it is cut off"));
@@ -474,7 +478,7 @@ fn split_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     Err(damaged("a record is too long"))
 }
 
-/// What is written.
+/// An item to encode as a record.
 enum Item {
     Header(SnapshotHeader),
     Object(AnyObject, SnapshotSpec),
@@ -483,12 +487,12 @@ enum Item {
     End,
 }
 
-/// Writes records, each behind its length.
+/// An encoder of length-prefixed records.
 struct Encoder {
     format: u32,
     /// The piece that is being written.
     bytes: Vec<u8>,
-    /// But header and end.
+    /// Number of records written, excluding the header and the end marker.
     records: u64,
 }
 
@@ -501,7 +505,7 @@ impl Encoder {
         }
     }
 
-    /// The piece, if there is anything in it.
+    /// Takes the current piece, unless it is empty.
     fn take(&mut self) -> Option<Vec<u8>> {
         let next = Vec::with_capacity(self.bytes.len());
         Some(std::mem::replace(&mut self.bytes, next)).filter(|piece| !piece.is_empty())
@@ -537,7 +541,7 @@ impl Encoder {
             .expect("the buffer grows as needed");
     }
 
-    /// As `put_record` does with a record that holds a copy of the object.
+    /// Encodes an object's record like `put_record`, but without copying the object.
     fn put_object(&mut self, object: &AnyObject) {
         let field = object.kind() as u32;
         let length = object.encoded_len();
@@ -553,7 +557,7 @@ impl Encoder {
         object.encode(bytes);
     }
 
-    /// As `put_object`, but without a spec that is found elsewhere.
+    /// Like `put_object`, but omits a spec that the task shares with its service.
     fn put_task(&mut self, task: &Arc<Task>, found: SnapshotSpec) {
         const FIELD: u32 = ObjectKind::Task as u32;
         let (Some(spec), true) = (&task.spec, found != SnapshotSpec::Own) else {

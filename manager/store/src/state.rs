@@ -1,4 +1,4 @@
-//! One value that holds everything the cluster agrees on.
+//! The replicated cluster state as a single immutable value.
 
 use std::sync::Arc;
 
@@ -17,47 +17,47 @@ use crate::unversioned::is_unversioned;
 pub struct State {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// The highest that a transaction needed so far; 0 is 1.
+    /// The highest feature level that any transaction has required; 0 counts as 1.
     pub(crate) level: u32,
     pub(crate) objects: Objects,
-    // What follows is derived from the objects.
+    // The fields below are derived from the objects.
     pub(crate) names: OrdMap<ObjectKind, OrdMap<String, String>>,
     pub(crate) tasks_by_service: OrdMap<ServiceId, OrdSet<TaskId>>,
     pub(crate) tasks_by_node: OrdMap<NodeId, OrdSet<TaskId>>,
     pub(crate) tasks_by_network: OrdMap<NetworkId, OrdSet<TaskId>>,
     pub(crate) services_by_network: OrdMap<NetworkId, OrdSet<ServiceId>>,
     pub(crate) ports: Ports,
-    /// The network that leads from published ports to tasks.
+    /// The ID of the ingress network.
     pub(crate) ingress: Option<NetworkId>,
     pub(crate) ipam: Ipam,
 }
 
-/// What a transaction has done.
+/// The result of an applied transaction.
 #[derive(Clone, Debug)]
 pub struct Applied {
-    /// The state after it.
+    /// The state after the transaction.
     pub state: State,
-    /// What it changed, in the order in which it was applied.
+    /// The changes, in the order in which they were applied.
     pub events: Vec<Event>,
 }
 
 impl State {
-    /// Index of the last log entry applied.
+    /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// The highest raft term in which a transaction was proposed.
+    /// Returns the highest Raft term in which a transaction was proposed.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// Fails if a manager of this state could not apply what needs this feature level.
+    /// Checks that all managers support the feature level `needed`.
     ///
     /// # Errors
-    /// A sentence with the manager, and what to do.
+    /// Fails with a message that names a manager to upgrade.
     pub fn allows(&self, needed: u32) -> Result<(), String> {
         if needed <= 1 {
             return Ok(());
@@ -75,21 +75,21 @@ impl State {
         Ok(())
     }
 
-    /// A node, of either role, that has said that it has less than this feature level.
+    /// Returns the description of any node that has reported a feature level below `level`.
     #[must_use]
     pub fn node_older_than(&self, level: u32) -> Option<&NodeDescription> {
         let mut described = self.nodes().filter_map(|node| node.description.as_ref());
         described.find(|known| is_older_than(known, level))
     }
 
-    /// The feature level of the oldest manager.
+    /// Returns the lowest feature level among the managers.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         let levels = self.nodes().filter_map(|node| level_of(node));
         levels.min().unwrap_or(LEVEL)
     }
 
-    /// The state as it is after a log entry that changes no object.
+    /// Returns the state after a log entry at `index` that changes no object.
     #[must_use]
     pub fn at_index(&self, index: u64) -> Self {
         let mut next = self.clone();
@@ -97,17 +97,18 @@ impl State {
         next
     }
 
-    /// All objects, in the order in which kinds refer to each other.
+    /// Returns all objects, with referenced kinds before the kinds that refer to them.
     pub fn objects(&self) -> impl Iterator<Item = AnyObject> + Send + '_ {
         KINDS.iter().flat_map(|kind| self.objects_of(*kind))
     }
 
-    /// All objects of one kind, by ID.
+    /// Returns all objects of one kind in ID order.
     pub fn objects_of(&self, kind: ObjectKind) -> impl Iterator<Item = AnyObject> + Send + '_ {
         self.objects.of_kind(kind)
     }
 
-    /// The state as somebody sees it from whom the other objects are hidden. Only to be read: nothing may be applied to it.
+    /// Returns a view with only the objects for which `is_seen` is true. The view is read-only:
+    /// transactions must not be applied to it.
     #[must_use]
     pub fn only(&self, is_seen: impl Fn(&AnyObject) -> bool) -> Self {
         let mut seen = self.clone();
@@ -117,29 +118,29 @@ impl State {
         seen
     }
 
-    /// How many objects there are.
+    /// Returns the number of objects.
     #[must_use]
     pub fn count(&self) -> usize {
         self.objects.len()
     }
 
-    /// What is different from an earlier state, as one event for each object, in no particular
-    /// order. The work grows with the differences: what both share is not looked at.
+    /// Returns one event for each object that differs from `before`, in no particular order. The
+    /// cost grows with the differences, because shared structure is skipped.
     #[must_use]
     pub fn changes_since(&self, before: &Self) -> Vec<Event> {
         self.objects.changes_since(&before.objects)
     }
 
-    /// Puts back an object as a snapshot has it.
-    pub(crate) fn put_back<K: Table>(&mut self, object: Arc<K>) -> Result<(), String> {
+    /// Inserts an object from a snapshot. Fails if its ID is already present.
+    pub(crate) fn insert_restored<K: Table>(&mut self, object: Arc<K>) -> Result<(), String> {
         let all = K::all_mut(&mut self.objects);
         match all.insert(K::Id::from(object.id()), object) {
             None => Ok(()),
-            Some(_) => Err("an object is in it twice".to_owned()),
+            Some(_) => Err("it contains an object twice".to_owned()),
         }
     }
 
-    /// Takes the address of a slot, for its service or one of its tasks in a snapshot.
+    /// Restores a reference to a slot's static address, held by its service or one of its tasks.
     pub(crate) fn restore_slot_address(
         &mut self,
         network: &str,
@@ -150,7 +151,7 @@ impl State {
         held.ok_or_else(|| format!("{address} of service {} is not free", slot.0))
     }
 
-    /// Takes an address that an object holds in a snapshot.
+    /// Marks an address that an object holds in a snapshot as allocated.
     pub(crate) fn restore_address(
         &mut self,
         kind: &str,
@@ -165,19 +166,19 @@ impl State {
     }
 }
 
-/// The feature level of a manager; `None` for a worker, and while the node has not said it yet.
+/// Returns a manager's feature level; `None` for a worker or if the node has not reported one yet.
 fn level_of(node: &Node) -> Option<u32> {
     reported_level(node.description.as_ref()?).filter(|_| node.role() == NodeRole::Manager)
 }
 
-/// Whether the node has reported a feature level below `level`. The first release reports 0 and counts as level 1; a node
-/// whose agent has not registered yet is not older than any level.
+/// Returns whether the node has reported a feature level below `level`. The first release reports 0
+/// and counts as level 1. Returns false if the node's agent has not registered yet.
 #[must_use]
 pub fn is_older_than(description: &NodeDescription, level: u32) -> bool {
     reported_level(description).is_some_and(|has| has < level)
 }
 
-/// The feature level of a node, with the first release as level 1; `None` until its agent has registered.
+/// Returns a node's feature level (1 for the first release); `None` until its agent has registered.
 fn reported_level(description: &NodeDescription) -> Option<u32> {
     match description.feature_level {
         0 => is_unversioned(description).then_some(1),
@@ -193,7 +194,7 @@ mod tests {
     use crate::testing::{cluster, create, node, transaction};
 
     #[test]
-    fn what_the_oldest_manager_cannot_apply_is_not_allowed() {
+    fn a_feature_level_above_the_oldest_manager_is_not_allowed() {
         let with = |id: &str, role: NodeRole, level: u32| Node {
             role: role.into(),
             description: Some(NodeDescription {
@@ -212,7 +213,7 @@ mod tests {
             ];
             State::default().apply(1, &transaction(made)).unwrap().state
         };
-        // Just made a manager: it has not described itself yet.
+        // A newly promoted manager has not reported its level yet.
         assert_eq!(state(0).feature_level(), 3);
         let old = state(1);
         assert_eq!(old.feature_level(), 1);

@@ -1,8 +1,8 @@
-//! The newest state, and whoever waits for the next.
+//! Holds the latest state and notifies watchers of changes.
 //!
-//! There is one writer, the raft state machine. Readers take an `Arc<State>`
-//! and never block it. Watchers have no queues of their own: all read the one
-//! bounded ring of recent changes, and one that has fallen out of it is told so.
+//! The Raft state machine is the only writer. Readers take an `Arc<State>` and never block it.
+//! Watchers have no queues of their own: they all read one bounded ring of recent changes, and a
+//! watcher that falls behind the ring gets [`WatchError::Lagged`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,19 +17,18 @@ use tokio::sync::watch;
 use crate::objects::Event;
 use crate::state::State;
 
-/// Changes that are remembered for watchers that are behind or resume.
-const REMEMBERED_CHANGES: usize = 4096;
-/// Events in them; a few huge transactions must not hold the memory of millions.
-const REMEMBERED_EVENTS: usize = 1 << 16;
+/// Maximum changes retained for watchers that lag or resume.
+const RETAINED_CHANGES: usize = 4096;
+/// Maximum events in the retained changes, so that a few huge transactions cannot pin much memory.
+const RETAINED_EVENTS: usize = 1 << 16;
 
-/// States that are remembered with their changes. Each holds on to what later
-/// ones have replaced, so there are fewer of them than of changes.
-const REMEMBERED_STATES: usize = 256;
+/// Maximum retained changes that also keep their state. Lower than the limit on changes, because
+/// each state pins the objects that later states have replaced.
+const RETAINED_STATES: usize = 256;
 
-/// Holds the newest [`State`] and tells watchers of every change to it.
+/// The holder of the latest [`State`], which notifies watchers of every change.
 ///
-/// Readers take an `Arc<State>` and never block the writer, of which there is
-/// one: the raft state machine.
+/// Readers take an `Arc<State>` and never block the only writer, the Raft state machine.
 #[derive(Debug)]
 pub struct Store {
     newest: watch::Sender<Arc<State>>,
@@ -37,7 +36,7 @@ pub struct Store {
     changes: AtomicU64,
 }
 
-/// Every change after a snapshot, in order, each once.
+/// A stream of all changes after a given state, in order and exactly once.
 #[derive(Debug)]
 pub struct Watch {
     newest: watch::Receiver<Arc<State>>,
@@ -45,39 +44,39 @@ pub struct Watch {
     after: u64,
 }
 
-/// A watch that cannot go on.
+/// The error that ends a watch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The watcher was too slow, or asked for a revision that is forgotten: start again with a snapshot.
+    /// The requested changes are no longer retained. The watcher must restart from a snapshot.
     #[error("changes after {after} are no longer remembered; start again from a snapshot")]
     Lagged {
         /// The last index that was delivered.
         after: u64,
     },
-    /// The store is gone.
+    /// The store was dropped.
     #[error("the store is shut down")]
     Closed,
 }
 
-/// What one log entry has changed.
+/// The changes made by one log entry.
 #[derive(Clone, Debug)]
 pub struct Change {
     /// The entry's index.
     pub index: u64,
-    /// In the order of application.
+    /// The events, in the order in which they were applied.
     pub events: Arc<[Event]>,
-    /// The state after the entry; for a watcher that is hundreds of changes
-    /// behind, a later one ([`State::index`] tells).
+    /// The state after the entry. A watcher that is hundreds of changes behind gets a later state;
+    /// compare [`State::index`] to detect this.
     pub state: Arc<State>,
-    /// When it was proposed, as its proposer's clock said; none where several are told as one.
+    /// The proposer's timestamp; `None` if several entries were merged.
     pub at: Option<Timestamp>,
-    /// Who has asked for it; none where the cluster itself has, or several are told as one.
+    /// The requesting user; `None` for the cluster's own changes or if several entries were merged.
     pub author: Option<Arc<Author>>,
 }
 
 impl Change {
-    /// All that has happened between two states, as one change: an event for each object that differs, and
-    /// what came and went is not told.
+    /// Merges everything between two states into one change, with an event for each object that
+    /// differs. Objects that were both created and removed in between do not appear.
     #[must_use]
     pub fn between(before: &State, state: Arc<State>) -> Self {
         Self {
@@ -91,7 +90,7 @@ impl Change {
 }
 
 #[derive(Debug)]
-struct Remembered {
+struct RetainedChange {
     index: u64,
     events: Arc<[Event]>,
     state: Option<Arc<State>>,
@@ -99,30 +98,31 @@ struct Remembered {
     author: Option<Arc<Author>>,
 }
 
-/// The last changes, oldest first, and the index up to which they are forgotten.
+/// The ring of recent changes, oldest first, and the last index that was evicted from it.
 #[derive(Debug)]
 struct Recent {
-    changes: VecDeque<Remembered>,
+    changes: VecDeque<RetainedChange>,
     events: usize,
     forgotten: u64,
 }
 
 impl Recent {
-    /// Remembers a change. Returns what is forgotten for it: giving that memory back can take long.
+    /// Appends a change. Returns the evicted data, which is slow to free and should be dropped
+    /// outside the lock.
     fn push(&mut self, change: Change) -> impl Sized + use<> {
         self.events += change.events.len();
-        self.changes.push_back(Remembered {
+        self.changes.push_back(RetainedChange {
             index: change.index,
             events: change.events,
             state: Some(change.state),
             at: change.at,
             author: change.author,
         });
-        let outdated = self.changes.len().checked_sub(REMEMBERED_STATES + 1);
+        let outdated = self.changes.len().checked_sub(RETAINED_STATES + 1);
         let state = outdated.and_then(|outdated| self.changes[outdated].state.take());
         let mut forgotten = Vec::new();
-        while self.changes.len() > REMEMBERED_CHANGES
-            || (self.events > REMEMBERED_EVENTS && self.changes.len() > 1)
+        while self.changes.len() > RETAINED_CHANGES
+            || (self.events > RETAINED_EVENTS && self.changes.len() > 1)
         {
             let Some(oldest) = self.changes.pop_front() else {
                 break;
@@ -134,8 +134,8 @@ impl Recent {
         (state, forgotten)
     }
 
-    /// The first change after `index`.
-    fn after(&self, index: u64) -> Result<Option<&Remembered>, WatchError> {
+    /// Returns the first change after `index`.
+    fn after(&self, index: u64) -> Result<Option<&RetainedChange>, WatchError> {
         if index < self.forgotten {
             return Err(WatchError::Lagged { after: index });
         }
@@ -145,7 +145,7 @@ impl Recent {
 }
 
 impl Store {
-    /// A store that starts from `state`.
+    /// Creates a store that starts from `state`.
     #[must_use]
     pub fn new(state: State) -> Arc<Self> {
         let forgotten = state.index();
@@ -160,19 +160,19 @@ impl Store {
         })
     }
 
-    /// How many changes to objects have been committed since the store was made.
+    /// Returns the number of object changes committed since the store was created.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Relaxed)
     }
 
-    /// The newest state.
+    /// Returns the latest state.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.newest.borrow().clone()
     }
 
-    /// The newest state, and a watch of everything after it.
+    /// Returns the latest state and a watch of all later changes.
     #[must_use]
     pub fn watch(&self) -> (Arc<State>, Watch) {
         let newest = self.newest.subscribe();
@@ -187,10 +187,10 @@ impl Store {
         (state, watch)
     }
 
-    /// A watch of everything after `index`, which may lie in the future.
+    /// Returns a watch of all changes after `index`, which may be in the future.
     ///
     /// # Errors
-    /// `index` is older than what is remembered.
+    /// Fails if the changes after `index` are no longer retained.
     pub fn watch_from(&self, index: u64) -> Result<Watch, WatchError> {
         self.recent.lock().after(index)?;
         let index = if Bug::WatchRepeats.is_back() {
@@ -206,7 +206,7 @@ impl Store {
         })
     }
 
-    /// Returns once the state has `index` (or a later one).
+    /// Waits until the state has reached `index`, and returns it.
     pub async fn wait_for(&self, index: u64) -> Arc<State> {
         let mut newest = self.newest.subscribe();
         match newest.wait_for(|state| state.index() >= index).await {
@@ -220,7 +220,7 @@ impl Store {
     /// log order. A rejected one still advances the index.
     ///
     /// # Errors
-    /// Why nothing was changed.
+    /// Fails if the transaction is rejected; no object is changed.
     pub fn commit(&self, index: u64, transaction: &Transaction) -> Result<(), Rejection> {
         let before = self.state();
         match before.apply(index, transaction) {
@@ -241,15 +241,15 @@ impl Store {
                 };
                 let mut recent = self.recent.lock();
                 let forgotten = recent.push(change);
-                // Before anybody can see the change: who is told of it decides from the newest state,
-                // and would not be told again.
+                // Publish the state before the change becomes visible: a notified watcher acts on
+                // the latest state and is not notified again.
                 let before = self.newest.send_replace(state);
                 drop(recent);
                 drop((forgotten, before));
                 Ok(())
             }
             Err(rejection) => {
-                let after = before.after_refusal(index, transaction);
+                let after = before.after_rejection(index, transaction);
                 self.newest.send_replace(Arc::new(after));
                 Err(rejection)
             }
@@ -274,15 +274,13 @@ impl Store {
 }
 
 impl Watch {
-    /// The next log entry's events, with its index and the state after it.
-    /// Entries without events are left out. Nothing is lost when the call is
-    /// dropped before it has returned.
+    /// Waits for the next change. Skips log entries without events. Cancel safe.
     ///
     /// # Errors
-    /// See [`WatchError`].
+    /// Fails if the watcher has lagged or the store was dropped.
     pub async fn next(&mut self) -> Result<Change, WatchError> {
         loop {
-            // Seen before the ring is read, so that no change falls in between.
+            // Mark the state as seen before reading the ring, so that no wake-up is lost.
             self.newest.borrow_and_update();
             if let Some(change) = self.try_next()? {
                 return Ok(change);
@@ -293,10 +291,10 @@ impl Watch {
         }
     }
 
-    /// The next change if it is already there.
+    /// Returns the next change if one is available.
     ///
     /// # Errors
-    /// [`WatchError::Lagged`].
+    /// Fails with [`WatchError::Lagged`] if the watcher has fallen behind the ring.
     pub fn try_next(&mut self) -> Result<Option<Change>, WatchError> {
         let recent = self.recent.lock();
         let Some(found) = recent.after(self.after)? else {
@@ -313,18 +311,20 @@ impl Watch {
         }))
     }
 
-    /// Index of the last change that was delivered, or of the snapshot.
+    /// Returns the index of the last delivered change, or of the initial state.
     #[must_use]
     pub fn after(&self) -> u64 {
         self.after
     }
 
-    /// `first` and what has come since, until there are `enough` events. The state of the last change is that
-    /// after its entry, so that nothing is between the two that nobody is told of: a watcher that is so far
-    /// behind that only later states are remembered gets more.
+    /// Returns `first` and the changes available after it, up to about `enough` events.
+    ///
+    /// Continues beyond `enough` until the last change carries the state of its own entry, so that
+    /// this state includes no change that was not delivered. This matters for a watcher that is so
+    /// far behind that only later states are retained.
     ///
     /// # Errors
-    /// [`WatchError::Lagged`].
+    /// Fails with [`WatchError::Lagged`] if the watcher has fallen behind the ring.
     pub fn drain(&mut self, first: Change, enough: usize) -> Result<Vec<Change>, WatchError> {
         let mut events = first.events.len();
         let mut is_whole = first.state.index() == first.index;
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a test")]
-    fn who_has_seen_a_change_sees_it_in_the_state() {
+    fn a_delivered_change_is_visible_in_the_latest_state() {
         const COMMITS: u64 = 3000;
         let store = store();
         let (_, mut watch) = store.watch();
@@ -405,10 +405,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_that_is_too_slow_or_overtaken_by_a_snapshot_is_told() {
+    async fn a_watch_lags_when_too_slow_or_after_a_snapshot_is_installed() {
         let store = store();
         let (_, mut slow) = store.watch();
-        for index in 1..=REMEMBERED_CHANGES as u64 + 1 {
+        for index in 1..=RETAINED_CHANGES as u64 + 1 {
             add(&store, index);
         }
         assert_eq!(
@@ -428,10 +428,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn changes_are_taken_together_only_up_to_a_state_that_is_remembered() {
+    async fn drain_continues_to_a_change_with_a_retained_state() {
         let store = store();
         let (_, mut watch) = store.watch();
-        let count = REMEMBERED_STATES as u64 + 100;
+        let count = RETAINED_STATES as u64 + 100;
         (1..=count).for_each(|index| add(&store, index));
         let first = watch.next().await.expect("remembered");
         let some = watch.drain(first, 10).expect("not lagged");

@@ -1,5 +1,5 @@
-//! A raft group of one, in memory, for tests of what is built on [`Consensus`],
-//! and short ways to write objects and transactions.
+//! Test helpers: an in-memory, single-member [`Consensus`], and builders for objects and
+//! transactions.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::{
     Store,
 };
 
-/// The only member: applies what is proposed, at once. Leads in term 1 until told otherwise.
+/// A single-member group that applies proposals at once. It starts as the leader of term 1.
 #[derive(Debug)]
 pub struct LocalConsensus {
     store: Arc<Store>,
@@ -33,13 +33,13 @@ pub struct LocalConsensus {
 }
 
 impl LocalConsensus {
-    /// A leader (node "local", raft ID 1) with an empty store.
+    /// Creates a leader (node "local", Raft ID 1) with an empty store.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Self::with_state(State::default())
     }
 
-    /// A leader that starts from `state`.
+    /// Creates a leader that starts from `state`.
     #[must_use]
     pub fn with_state(state: State) -> Arc<Self> {
         let member = Member {
@@ -62,17 +62,17 @@ impl LocalConsensus {
         })
     }
 
-    /// Says who leads. While `leader` is `None`, writes and reads fail with `NoLeader`.
+    /// Sets the leadership. While `leader` is `None`, writes and reads fail with `NoLeader`.
     pub fn set_leadership(&self, leadership: Leadership) {
         self.leadership.send_replace(leadership);
     }
 
-    /// Has writes wait, as in a group that is slow, or go on.
+    /// Blocks proposals while `hold` is true, to simulate a slow group.
     pub fn hold(&self, hold: bool) {
         self.held.send_replace(hold);
     }
 
-    /// Says who the members are.
+    /// Sets the members of the group.
     pub fn set_members(&self, members: Vec<Member>) {
         *self.members.lock() = members;
     }
@@ -80,7 +80,7 @@ impl LocalConsensus {
     /// Commits and applies `actions` as one transaction. Returns the index.
     ///
     /// # Errors
-    /// Apply refused it.
+    /// Fails if the transaction is rejected.
     pub fn write(
         &self,
         actions: impl IntoIterator<Item = StoreAction>,
@@ -107,7 +107,7 @@ impl Consensus for LocalConsensus {
     }
 
     async fn propose(&self, transaction: Transaction) -> Result<u64, ProposeError> {
-        // Closed only when this is gone.
+        // The channel cannot close while `self` exists.
         let _ = self.held.subscribe().wait_for(|held| !held).await;
         if !self.has_leader() {
             return Err(ProposeError::NoLeader("none is set".into()));
@@ -137,7 +137,7 @@ impl Consensus for LocalConsensus {
         self.members.lock().clone()
     }
 
-    async fn members_heard(&self) -> Result<Vec<Member>, ReadError> {
+    async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError> {
         if !self.has_leader() {
             return Err(ReadError::NoLeader("none is set".into()));
         }
@@ -163,7 +163,7 @@ impl Consensus for LocalConsensus {
     }
 }
 
-/// A transaction proposed at second 1, in no particular term.
+/// Builds a transaction proposed at second 1, in no particular term.
 #[must_use]
 pub fn transaction(actions: impl IntoIterator<Item = StoreAction>) -> Transaction {
     Transaction {
@@ -183,19 +183,19 @@ fn action(action: store_action::Action) -> StoreAction {
     }
 }
 
-/// Creates the object.
+/// Builds an action that creates the object.
 #[must_use]
 pub fn create(made: impl Into<Object>) -> StoreAction {
     action(store_action::Action::Create(made.into()))
 }
 
-/// Writes the object; its version is the expected one.
+/// Builds an action that updates the object. The object's version is the expected version.
 #[must_use]
 pub fn update(changed: impl Into<Object>) -> StoreAction {
     action(store_action::Action::Update(changed.into()))
 }
 
-/// Removes the object, whatever its version.
+/// Builds an action that removes the object, whatever its version.
 #[must_use]
 pub fn remove(kind: ObjectKind, id: &str) -> StoreAction {
     action(store_action::Action::Remove(RemoveObject {
@@ -207,7 +207,8 @@ pub fn remove(kind: ObjectKind, id: &str) -> StoreAction {
     }))
 }
 
-/// A report that the task is in `state` since second `at`, made in that order; healthy if RUNNING.
+/// Builds a task status report with `at` as both timestamp (seconds) and order. A RUNNING task is
+/// reported as healthy.
 #[must_use]
 pub fn report(task_id: &str, state: TaskState, at: i64) -> StoreAction {
     action(store_action::Action::TaskStatus(TaskStatusUpdate {
@@ -225,7 +226,7 @@ pub fn report(task_id: &str, state: TaskState, at: i64) -> StoreAction {
     }))
 }
 
-/// An observation of a node's state.
+/// Builds an observation of a node's state.
 #[must_use]
 pub fn observe(node_id: &str, state: NodeState) -> StoreAction {
     action(store_action::Action::NodeObservation(NodeObservation {
@@ -245,7 +246,7 @@ fn named(name: &str) -> Option<Annotations> {
     })
 }
 
-/// A cluster with all defaults.
+/// Builds a cluster with default settings.
 #[must_use]
 pub fn cluster(id: &str) -> Cluster {
     Cluster {
@@ -254,7 +255,7 @@ pub fn cluster(id: &str) -> Cluster {
     }
 }
 
-/// A READY worker: its hostname is its ID, its data-path address is `vtep`.
+/// Builds a READY worker whose hostname is its ID and whose data-path address is `vtep`.
 #[must_use]
 pub fn node(id: &str, vtep: &str) -> Node {
     Node {
@@ -273,7 +274,7 @@ pub fn node(id: &str, vtep: &str) -> Node {
     }
 }
 
-/// An overlay network; with an empty `subnet` one is chosen.
+/// Builds an overlay network. If `subnet` is empty, the allocator chooses one.
 #[must_use]
 pub fn network(id: &str, name: &str, subnet: &str) -> Network {
     let ipam = (!subnet.is_empty()).then(|| IpamOptions {
@@ -295,7 +296,7 @@ pub fn network(id: &str, name: &str, subnet: &str) -> Network {
     }
 }
 
-/// A replicated service in vip mode on `networks` (IDs).
+/// Builds a replicated service in VIP mode on `networks` (IDs).
 #[must_use]
 pub fn service(id: &str, name: &str, networks: &[&str]) -> Service {
     Service {
@@ -315,7 +316,7 @@ pub fn service(id: &str, name: &str, networks: &[&str]) -> Service {
     }
 }
 
-/// A task of slot 1 of a service on `networks` (IDs), meant to run.
+/// Builds a task in slot 1 of a service on `networks` (IDs), with desired state RUNNING.
 #[must_use]
 pub fn task(id: &str, service_id: &str, networks: &[&str]) -> Task {
     Task {

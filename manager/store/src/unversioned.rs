@@ -1,27 +1,30 @@
-//! Clusters with a manager of the first release, which has no feature levels. Pure.
+//! Compatibility with managers of the first release, which has no feature levels. Pure.
 //!
-//! Such a manager applies every log entry, whatever level it needs, and by rules that differ from level 1 in three
-//! places. While the state has one, this build follows the same rules, both when it replays that release's log and
-//! during a rolling upgrade:
+//! Such a manager applies every log entry, whatever level the entry needs, and its rules differ
+//! from level 1 in three ways. While the cluster has such a manager, this build follows the same
+//! rules, both when it replays that release's log and during a rolling upgrade:
 //!
-//! - A network cannot be removed while any task has an address on it or waits for one (`kinds/network.rs`).
+//! - A network cannot be removed while any task has an address on it or waits for one
+//!   (`kinds/network.rs`).
 //! - A change of role does not invalidate certificates, which carry no log index (`kinds/node.rs`).
 //! - An update of a task includes the task's spec ([`State::complete_task_updates`]).
 //!
-//! Snapshots are written in that release's format for as long (`snapshot.rs`).
+//! During that time, snapshots also use that release's format (`snapshot.rs`).
 
 use swarm_proto::level;
 use swarm_proto::v1::{NodeDescription, NodeRole, StoreAction, object, store_action};
 
 use crate::state::State;
 
-/// Whether an agent of the first release wrote the description. The placeholder of a joining node has no engine version.
+/// Whether an agent of the first release wrote the description. The placeholder of a joining node
+/// has no engine version.
 pub(crate) fn is_unversioned(description: &NodeDescription) -> bool {
     description.feature_level == 0 && !description.engine_version.is_empty()
 }
 
 impl State {
-    /// Whether a manager of the first release replicates this state. Always false once the cluster has used level 2.
+    /// Whether a manager of the first release replicates this state. Always false once the cluster
+    /// has used level 2.
     pub(crate) fn has_unversioned_manager(&self) -> bool {
         self.level <= 1
             && self
@@ -30,8 +33,9 @@ impl State {
                 .any(|node| node.description.as_ref().is_some_and(is_unversioned))
     }
 
-    /// Whether a description that was written in part, for the sake of older managers, must be written again: either all
-    /// managers are upgraded, or a leader of the first release has dropped the node's feature level from it.
+    /// Returns whether a node description that was stored incompletely for older managers must be
+    /// written again: either all managers have been upgraded, or a leader of the first release has
+    /// dropped the node's feature level from it.
     #[must_use]
     pub fn needs_description(&self, node_id: &str, whole: &NodeDescription) -> bool {
         let stored = self
@@ -132,17 +136,17 @@ pub(crate) mod tests {
 
     #[test]
     fn a_manager_that_the_first_release_promoted_keeps_its_role() {
-        let standing = |level| {
+        let effective_role = |level| {
             let state = cluster_of_level(level);
             let promoted = Node {
                 role: NodeRole::Manager.into(),
                 ..Node::clone(state.node("w").unwrap())
             };
             // A certificate without a log index.
-            apply(&state, [update(promoted)]).standing("w", NodeRole::Manager, 0)
+            apply(&state, [update(promoted)]).effective_role("w", NodeRole::Manager, 0)
         };
-        assert_eq!(standing(0), Some(NodeRole::Manager));
-        assert_eq!(standing(LEVEL), Some(NodeRole::Worker));
+        assert_eq!(effective_role(0), Some(NodeRole::Manager));
+        assert_eq!(effective_role(LEVEL), Some(NodeRole::Worker));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! How a manager becomes a member, and finds out that it is none any more.
+//! Joining the Raft group, on the leader and on the new member, and detecting removal from it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use swarm_proto::v1::{
 use swarm_store::{Member, MembershipError};
 use tonic::Status;
 
-use super::answers::{NotHere, allocation, expelled, hopeless, peer_of, refused};
-use super::{Attempts, Group};
+use super::responses::{LocalError, allocation, expelled, is_permanent, peer_of, refused};
+use super::{Backoff, Group};
 use crate::timing::JOIN_MAX;
 use crate::transport::{EXPELLED, Lane, Pool, leader_hint};
 use crate::types::Command;
 
 impl Group {
-    /// Leader: what a node that wants to be a manager, or asks whether it still is one, is answered.
+    /// Handles a join request on the leader. Members also send it to check their membership.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         caller: &PeerIdentity,
         request: JoinRequest,
     ) -> Result<JoinResponse, Status> {
         let node_id = &caller.node_id;
-        // A member that is told that it is none any more throws its log away: a leader that has
-        // been deposed, and does not know of this raft ID yet, must not say so.
+        // A member that learns of its removal discards its log. Use a linearizable read, so that a
+        // deposed leader that has not seen this Raft ID cannot report a removal.
         let state = self.newest_here().await?;
         let node = state.node(node_id).cloned();
         let node = node.ok_or_else(|| {
@@ -40,18 +40,18 @@ impl Group {
         let current = node.manager_status.as_ref().map(|status| status.raft_id);
         if request.raft_id != 0 && current != Some(request.raft_id) {
             return Err(expelled(format!(
-                "raft ID {} is no longer node {node_id}'s; empty its raft directory and join again",
+                "raft ID {} no longer belongs to node {node_id}; empty its raft directory and join again",
                 request.raft_id
             )));
         }
         let wanted = node.spec.as_ref().map(|spec| spec.desired_role());
         if wanted.is_some_and(|role| role != NodeRole::Manager) {
             return Err(Status::permission_denied(format!(
-                "node {node_id} is not to be a manager; promote it first"
+                "the desired role of node {node_id} is not manager; promote it first"
             )));
         }
-        // Replicas that lag know by it that this node is a manager again.
-        if state.standing(node_id, caller.role, caller.as_of) != Some(NodeRole::Manager) {
+        // Lagging replicas rely on the certificate to learn that this node is a manager again.
+        if state.effective_role(node_id, caller.role, caller.as_of) != Some(NodeRole::Manager) {
             return Err(Status::permission_denied(format!(
                 "the certificate of node {node_id} is from before it became a manager; it must be renewed first"
             )));
@@ -80,11 +80,12 @@ impl Group {
         let status = state.node(node_id).and_then(|n| n.manager_status.as_ref());
         status
             .map(|status| status.raft_id)
-            .ok_or_else(|| Status::failed_precondition(format!("node {node_id} is gone")))
+            .ok_or_else(|| Status::failed_precondition(format!("node {node_id} no longer exists")))
     }
 
-    /// Leader: has the node's object say where its manager is, for agents and people. This comes
-    /// before the membership, which the member looks at: if only this is done, it asks again.
+    /// Stores a manager's address in its node object, for agents and users. Runs on the leader,
+    /// before the Raft membership is updated: the member retries until the membership shows its
+    /// address, so an interruption between the two steps is harmless.
     pub(super) async fn publish_addr(&self, node_id: &NodeId, addr: &str) -> Result<(), Status> {
         let node = self.store.state().node(node_id).cloned();
         let Some(node) = node else { return Ok(()) };
@@ -95,7 +96,8 @@ impl Group {
                         addr: addr.to_owned(),
                         ..status.clone()
                     }),
-                    // With the version that was seen: whatever else has changed stays.
+                    // Keep the version that was read, so that concurrent changes are not
+                    // overwritten.
                     ..(*node).clone()
                 });
                 self.write(StoreAction {
@@ -118,8 +120,8 @@ impl Group {
         };
         match self.propose_here(Command::new(&transaction), None).await {
             Ok(_) => Ok(()),
-            Err(NotHere::Elsewhere(leader)) => Err(refused("this manager does not lead", leader)),
-            Err(NotHere::Failed(error)) => Err(Status::aborted(error.to_string())),
+            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::Failed(error)) => Err(Status::aborted(error.to_string())),
         }
     }
 
@@ -138,7 +140,7 @@ impl Group {
         }
     }
 
-    pub(super) fn is_in(&self) -> bool {
+    pub(super) fn is_current_voter(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -148,39 +150,39 @@ impl Group {
                 .is_some_and(|peer| peer.addr == self.addr)
     }
 
-    /// Has this member made a voter with its present address, unless it is one already. From then
-    /// on, asks whether it still is one whenever it is in doubt. Ends when the group has taken it
-    /// out for good, which only a leader that has heard from a quorum can know.
-    pub(crate) async fn belong(self: Arc<Self>, remotes: Vec<String>) {
-        let mut attempts = Attempts::new(Duration::ZERO);
-        let mut refused = None;
+    /// Makes this member a voter with its current address, then rechecks its membership whenever
+    /// leader contact is lost. Ends once the member is permanently removed, which only a leader
+    /// with a confirmed quorum can report.
+    pub(crate) async fn maintain_membership(self: Arc<Self>, remotes: Vec<String>) {
+        let mut backoff = Backoff::new(Duration::ZERO);
+        let mut last_rejection = None;
         while !self.leaving.is_cancelled() {
-            let wait = if self.is_in() && !self.in_doubt() {
-                self.entered.send_if_modified(|entered| {
-                    let news = !matches!(entered, Some(Ok(())));
-                    *entered = Some(Ok(()));
-                    news
+            let wait = if self.is_current_voter() && !self.has_lost_leader_contact() {
+                self.join_result.send_if_modified(|join_result| {
+                    let changed = !matches!(join_result, Some(Ok(())));
+                    *join_result = Some(Ok(()));
+                    changed
                 });
-                attempts = Attempts::new(Duration::ZERO);
+                backoff = Backoff::new(Duration::ZERO);
                 self.timing.election_max
             } else {
-                match self.ask_in(&remotes).await {
+                match self.request_admission(&remotes).await {
                     Ok(()) => {}
-                    Err(NotIn::Expelled(reason)) => {
-                        tracing::warn!(%reason, "this manager is no member of the raft group any more");
-                        self.entered.send_replace(Some(Err(reason.clone())));
+                    Err(JoinRejection::Expelled(reason)) => {
+                        tracing::warn!(%reason, "this manager was removed from the raft group");
+                        self.join_result.send_replace(Some(Err(reason.clone())));
                         self.expelled.send_replace(Some(reason));
                         return;
                     }
-                    Err(NotIn::Refused(reason)) => {
-                        if refused.as_ref() != Some(&reason) {
-                            tracing::error!(%reason, "the raft group does not take this manager in");
+                    Err(JoinRejection::Refused(reason)) => {
+                        if last_rejection.as_ref() != Some(&reason) {
+                            tracing::error!(%reason, "the raft group rejected this manager's join request");
                         }
-                        self.entered.send_replace(Some(Err(reason.clone())));
-                        refused = Some(reason);
+                        self.join_result.send_replace(Some(Err(reason.clone())));
+                        last_rejection = Some(reason);
                     }
                 }
-                attempts.next_wait()
+                backoff.next_wait()
             };
             if !self.pause(wait).await {
                 return;
@@ -188,16 +190,16 @@ impl Group {
         }
     }
 
-    pub(super) async fn ask_in(&self, remotes: &[String]) -> Result<(), NotIn> {
-        if self.raft.is_leader() && !self.in_doubt() {
-            self.enter_as_leader().await;
+    pub(super) async fn request_admission(&self, remotes: &[String]) -> Result<(), JoinRejection> {
+        if self.raft.is_leader() && !self.has_lost_leader_contact() {
+            self.update_own_addr().await;
             return Ok(());
         }
-        self.enter_by(remotes).await
+        self.join_via(remotes).await
     }
 
-    /// A leader whose own address has changed.
-    pub(super) async fn enter_as_leader(&self) {
+    /// Updates this member's address while it is the leader.
+    pub(super) async fn update_own_addr(&self) {
         let me = Member {
             raft_id: self.raft_id,
             node_id: self.node_id.clone(),
@@ -215,8 +217,9 @@ impl Group {
         }
     }
 
-    /// Whether the manager at `addr` is in this member's epoch. The leader of another epoch does not know this Raft ID
-    /// either, but does not speak for this group. A member with an empty log has no epoch, and nothing to lose.
+    /// Returns whether the manager at `addr` is in this member's epoch. A leader of another epoch
+    /// does not know this Raft ID either, but has no authority over this group. A member with an
+    /// empty log has no epoch and nothing to lose, so it accepts any epoch.
     async fn shares_epoch(&self, addr: &str) -> bool {
         let server = trust::query(self.pool.identity(), addr).await;
         server.is_ok_and(|server| {
@@ -224,8 +227,8 @@ impl Group {
         })
     }
 
-    /// Asks the leader, or whoever knows it.
-    pub(super) async fn enter_by(&self, remotes: &[String]) -> Result<(), NotIn> {
+    /// Sends a join request to the leader, trying the other known managers to find it.
+    pub(super) async fn join_via(&self, remotes: &[String]) -> Result<(), JoinRejection> {
         let known = self.members().into_iter().map(|member| member.addr);
         let mut candidates: Vec<String> = self
             .leader_addr()
@@ -236,9 +239,9 @@ impl Group {
             .collect();
         candidates.dedup();
         candidates.reverse();
-        let mut asked = BTreeSet::new();
+        let mut tried = BTreeSet::new();
         while let Some(addr) = candidates.pop() {
-            if !asked.insert(addr.clone()) {
+            if !tried.insert(addr.clone()) {
                 continue;
             }
             let request = JoinRequest {
@@ -246,12 +249,12 @@ impl Group {
                 raft_id: self.raft_id,
             };
             let asking = join_at(&self.pool, &addr, request, JOIN_MAX);
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 () = self.stop.cancelled() => return Ok(()),
                 () = self.leaving.cancelled() => return Ok(()),
-                answer = asking => answer,
+                response = asking => response,
             };
-            match answer {
+            match response {
                 Ok(_) => return Ok(()),
                 Err(status) if status.metadata().contains_key(EXPELLED) => {
                     let is_binding = tokio::select! {
@@ -259,14 +262,14 @@ impl Group {
                         is_binding = self.shares_epoch(&addr) => is_binding,
                     };
                     if is_binding {
-                        return Err(NotIn::Expelled(status.message().to_owned()));
+                        return Err(JoinRejection::Expelled(status.message().to_owned()));
                     }
                 }
-                Err(status) if hopeless(&status) => {
-                    return Err(NotIn::Refused(status.message().to_owned()));
+                Err(status) if is_permanent(&status) => {
+                    return Err(JoinRejection::Refused(status.message().to_owned()));
                 }
                 Err(status) => {
-                    tracing::debug!(%addr, reason = status.message(), "not taken in yet");
+                    tracing::debug!(%addr, reason = status.message(), "not admitted to the raft group yet");
                     candidates.extend(leader_hint(&status));
                 }
             }
@@ -275,7 +278,7 @@ impl Group {
     }
 }
 
-/// Asks the manager at `addr` to be taken in.
+/// Sends a join request to the manager at `addr`.
 pub(crate) async fn join_at(
     pool: &Pool,
     addr: &str,
@@ -285,14 +288,14 @@ pub(crate) async fn join_at(
     let call = async { pool.client(addr, Lane::Requests)?.join(request).await };
     tokio::time::timeout(within, call)
         .await
-        .map_err(|_| Status::deadline_exceeded(format!("{addr} has not answered")))?
+        .map_err(|_| Status::deadline_exceeded(format!("the join request to {addr} timed out")))?
         .map(tonic::Response::into_inner)
 }
 
-/// Why the group does not have this member.
-pub(super) enum NotIn {
-    /// It is to be no manager now.
+/// The reason why a join request was rejected.
+pub(super) enum JoinRejection {
+    /// The node may not be a manager at present.
     Refused(String),
-    /// Its raft ID is the node's no longer, and never will be again.
+    /// The node has permanently lost this Raft ID.
     Expelled(String),
 }

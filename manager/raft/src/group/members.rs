@@ -1,4 +1,4 @@
-//! Members come and go.
+//! Membership changes: adding, promoting and removing members, and transferring leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -11,11 +11,11 @@ use swarm_proto::v1::LeaveRequest;
 use swarm_store::{Member, MembershipError};
 use tonic::Status;
 
-use super::lead::{all_heard, members_of};
-use super::{Attempts, Group};
+use super::leadership::{all_responded, members_of};
+use super::{Backoff, Group};
 use crate::error::failed;
-use crate::timing::{CHANGE_MAX, HAND_OVER_MAX};
-use crate::transport::{Lane, leader_hint, not_done};
+use crate::timing::{CHANGE_MAX, LEADER_TRANSFER_MAX};
+use crate::transport::{Lane, leader_hint, was_not_executed};
 use crate::types::{Peer, TypeConfig};
 
 impl Group {
@@ -25,35 +25,35 @@ impl Group {
             node_id: member.node_id.to_string(),
             addr: member.addr.clone(),
         };
-        if !self.make_known(id, &peer).await? {
-            // Others may come and go meanwhile.
+        if !self.ensure_learner(id, &peer).await? {
+            // The lock is not held while the learner catches up, so other changes can proceed.
             let caught_up = self.caught_up(id).await;
-            let _turn = self.one_change.acquire().await.map_err(failed)?;
+            let _turn = self.membership_lock.acquire().await.map_err(failed)?;
             if let Err(error) = caught_up {
                 if matches!(error, MembershipError::Failed(_)) && !self.is_voter(id) {
-                    // It can come again; as a learner that never answers it would only be in the way.
+                    // Remove the unresponsive learner; it can join again later.
                     self.change(ChangeMembers::RemoveNodes([id].into())).await?;
                 }
                 return Err(error);
             }
             let promotion = [
                 ChangeMembers::AddVoterIds([id].into()),
-                ChangeMembers::RemoveVoters(self.former(id, &peer)),
+                ChangeMembers::RemoveVoters(self.former_ids(id, &peer)),
             ];
             self.change(ChangeMembers::Batch(promotion.into())).await?;
         }
-        let _turn = self.one_change.acquire().await.map_err(failed)?;
-        let former = self.former(id, &peer);
-        if former.is_empty() {
+        let _turn = self.membership_lock.acquire().await.map_err(failed)?;
+        let former_ids = self.former_ids(id, &peer);
+        if former_ids.is_empty() {
             return Ok(());
         }
-        // The node was wiped and has come back as another member.
-        self.change(ChangeMembers::RemoveNodes(former)).await
+        // The node was wiped and has rejoined with a new Raft ID.
+        self.change(ChangeMembers::RemoveNodes(former_ids)).await
     }
 
-    /// Has the group know the member under its address. Returns whether it votes already.
-    pub(super) async fn make_known(&self, id: u64, peer: &Peer) -> Result<bool, MembershipError> {
-        let _turn = self.one_change.acquire().await.map_err(failed)?;
+    /// Adds the member as a learner, or updates its address. Returns whether it is already a voter.
+    pub(super) async fn ensure_learner(&self, id: u64, peer: &Peer) -> Result<bool, MembershipError> {
+        let _turn = self.membership_lock.acquire().await.map_err(failed)?;
         let metrics = self.leader_metrics()?;
         let here = BTreeMap::from([(id, peer.clone())]);
         match metrics.membership_config.get_node(&id) {
@@ -73,8 +73,8 @@ impl Group {
             .any(|voter| voter == id)
     }
 
-    /// The members that this node was before.
-    pub(super) fn former(&self, id: u64, peer: &Peer) -> BTreeSet<u64> {
+    /// Returns the earlier Raft IDs of the peer's node that are still in the membership.
+    pub(super) fn former_ids(&self, id: u64, peer: &Peer) -> BTreeSet<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let nodes = metrics.membership_config.nodes();
@@ -93,8 +93,8 @@ impl Group {
         }
     }
 
-    /// Returns once the learner has everything that was in the log when this was called, however
-    /// long that takes, unless it takes nothing for [`RaftConfig::stall`](crate::RaftConfig::stall).
+    /// Waits until the learner has replicated the log as of this call. Fails only if it makes no
+    /// progress for [`RaftConfig::stall`](crate::RaftConfig::stall); there is no overall timeout.
     pub(super) async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
         if Bug::VoterBeforeCaughtUp.is_back() {
             return Ok(());
@@ -102,7 +102,7 @@ impl Group {
         let target = self.leader_metrics()?.last_log_index;
         let mut metrics = self.raft.metrics();
         let mut had = None;
-        self.pool.moves(id);
+        self.pool.record_progress(id);
         loop {
             {
                 let now = metrics.borrow_watched();
@@ -116,26 +116,26 @@ impl Group {
                 }
                 if matched > had {
                     had = matched;
-                    self.pool.moves(id);
+                    self.pool.record_progress(id);
                 }
             }
             tokio::select! {
                 () = self.stop.cancelled() => return Err(failed("the manager is stopping")),
                 () = self.pool.stalled(id) => {
                     let within = self.pool.stall();
-                    return Err(failed(format!("it has taken nothing of the log within {within:?}")));
+                    return Err(failed(format!("the new member made no replication progress for {within:?}")));
                 }
                 changed = metrics.changed() => changed.map_err(failed)?,
             }
         }
     }
 
-    /// Changes the membership, waiting for a change that is under way.
+    /// Changes the membership, first waiting for any change in progress.
     pub(super) async fn change(
         &self,
         change: ChangeMembers<u64, Peer>,
     ) -> Result<(), MembershipError> {
-        let mut attempts = Attempts::new(CHANGE_MAX);
+        let mut backoff = Backoff::new(CHANGE_MAX);
         loop {
             let changing = self.raft.change_membership(change.clone(), false);
             let changed = tokio::time::timeout(CHANGE_MAX, changing).await;
@@ -156,10 +156,10 @@ impl Group {
             );
             match error {
                 ClientWriteError::ForwardToLeader(_) => return Err(MembershipError::NotLeader),
-                error if !wait || attempts.over() => return Err(failed(error)),
+                error if !wait || backoff.is_expired() => return Err(failed(error)),
                 _ => {}
             }
-            if !self.pause(attempts.next_wait()).await {
+            if !self.pause(backoff.next_wait()).await {
                 return Err(failed("the manager is stopping"));
             }
         }
@@ -167,7 +167,7 @@ impl Group {
 
     pub(crate) async fn remove_member(&self, raft_id: u64) -> Result<(), MembershipError> {
         {
-            let _turn = self.one_change.acquire().await.map_err(failed)?;
+            let _turn = self.membership_lock.acquire().await.map_err(failed)?;
             let members = self.members_without(raft_id).await?;
             let Some(member) = members.iter().find(|member| member.raft_id == raft_id) else {
                 return Ok(());
@@ -185,19 +185,19 @@ impl Group {
                     .await;
             }
         }
-        self.hand_over().await?;
-        self.ask_to_leave().await
+        self.transfer_leadership().await?;
+        self.request_removal().await
     }
 
-    /// The members, by whom it is decided whether `raft_id` may go. A leader that was elected just
-    /// now has not heard from everybody yet: for those who would decide it waits as long as a
-    /// member may be silent that counts as reachable.
+    /// Returns the members, for deciding whether `raft_id` may be removed. A newly elected leader
+    /// has no responses from some members yet. If they affect the decision, this waits for them for
+    /// up to the reachability window.
     pub(super) async fn members_without(
         &self,
         raft_id: u64,
     ) -> Result<Vec<Member>, MembershipError> {
         let mut watched = self.raft.metrics();
-        let mut patience = pin!(tokio::time::sleep(self.reach_window()));
+        let mut timeout = pin!(tokio::time::sleep(self.reach_window()));
         loop {
             let metrics = watched.borrow_watched().clone();
             if !metrics.state.is_leader() {
@@ -207,33 +207,33 @@ impl Group {
             let voter = |member: &Member| member.voter && member.raft_id == raft_id;
             let decided = !members.iter().any(voter)
                 || may_remove(&members, raft_id).is_ok()
-                || all_heard(&metrics, self.raft_id);
+                || all_responded(&metrics, self.raft_id);
             if decided {
                 return Ok(members);
             }
             tokio::select! {
                 changed = watched.changed() => changed.map_err(failed)?,
-                () = &mut patience => return Ok(members),
+                () = &mut timeout => return Ok(members),
             }
         }
     }
 
-    /// Hands leadership to the voter that has most, and waits until it is gone.
-    pub(crate) async fn hand_over(&self) -> Result<(), MembershipError> {
+    /// Transfers leadership to the most up-to-date voter, and waits until another member leads.
+    pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
         let metrics = self.leader_metrics()?;
         let matched = |id: u64| {
             let replication = metrics.replication.as_ref()?;
             replication.get(&id).copied().flatten()
         };
-        let heir = members_of(&metrics, self.raft_id, self.reach_window())
+        let successor = members_of(&metrics, self.raft_id, self.reach_window())
             .into_iter()
             .filter(|member| member.voter && member.reachable && member.raft_id != self.raft_id)
             .map(|member| member.raft_id)
             .max_by_key(|&id| matched(id))
-            .ok_or_else(|| failed("no other manager can lead"))?;
+            .ok_or_else(|| failed("no other manager can become leader"))?;
         self.raft
             .trigger()
-            .transfer_leader(heir)
+            .transfer_leader(successor)
             .await
             .map_err(failed)?;
         let mut watched = self.raft.metrics();
@@ -246,14 +246,14 @@ impl Group {
                 watched.changed().await.map_err(failed)?;
             }
         };
-        tokio::time::timeout(HAND_OVER_MAX, gone)
+        tokio::time::timeout(LEADER_TRANSFER_MAX, gone)
             .await
-            .unwrap_or_else(|_| Err(failed("leadership was not taken over")))
+            .unwrap_or_else(|_| Err(failed("the leadership transfer timed out")))
     }
 
-    /// Asks the leader, another one, to take this node out.
-    pub(crate) async fn ask_to_leave(&self) -> Result<(), MembershipError> {
-        let mut attempts = Attempts::new(CHANGE_MAX);
+    /// Requests this node's removal from the leader, which must be another member.
+    pub(crate) async fn request_removal(&self) -> Result<(), MembershipError> {
+        let mut backoff = Backoff::new(CHANGE_MAX);
         loop {
             let mut reason = "none is known".to_owned();
             let mut leader = self.leader_addr();
@@ -267,27 +267,27 @@ impl Group {
                         .leave(request)
                         .await
                 };
-                let answer = tokio::time::timeout(CHANGE_MAX * 2, call).await;
-                match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+                let response = tokio::time::timeout(CHANGE_MAX * 2, call).await;
+                match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
                     Ok(_) => return Ok(()),
-                    Err(status) if not_done(&status) => {
+                    Err(status) if was_not_executed(&status) => {
                         reason = status.message().to_owned();
                         leader = leader_hint(&status).filter(|hint| *hint != addr);
                     }
                     Err(status) => return Err(failed(status.message())),
                 }
             }
-            if attempts.over() {
-                return Err(failed(format!("there is no leader to do it: {reason}")));
+            if backoff.is_expired() {
+                return Err(failed(format!("the cluster has no leader: {reason}")));
             }
-            if !self.pause(attempts.next_wait()).await {
+            if !self.pause(backoff.next_wait()).await {
                 return Err(failed("the manager is stopping"));
             }
         }
     }
 }
 
-/// Whether the group can commit without `raft_id`, and can commit that it goes.
+/// Checks that the group has a reachable quorum both before and after removing `raft_id`.
 pub(super) fn may_remove(members: &[Member], raft_id: u64) -> Result<(), String> {
     let voters: Vec<&Member> = members.iter().filter(|member| member.voter).collect();
     if voters.len() <= 1 {
@@ -348,7 +348,7 @@ mod tests {
             reason.contains("1 of 2") && reason.contains("n3"),
             "{reason}"
         );
-        // One that cannot commit its own removal.
+        // This group cannot commit the removal.
         let reason = may_remove(&members(&[true, false]), 2).unwrap_err();
         assert!(reason.contains("1 of 2"), "{reason}");
     }
@@ -362,7 +362,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn what_remains_after_an_allowed_removal_has_a_reachable_majority(
+        fn an_allowed_removal_leaves_a_reachable_majority(
             reachable in proptest::collection::vec(proptest::bool::ANY, 1..9),
             pick in 0usize..9,
         ) {

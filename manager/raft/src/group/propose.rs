@@ -1,4 +1,4 @@
-//! Writes: given to the leader, and followed to their end.
+//! Writes: proposes a transaction to the leader and waits for its result.
 
 use std::pin::pin;
 
@@ -13,39 +13,39 @@ use swarm_proto::v1::{ProposeRequest, Transaction};
 use swarm_store::ProposeError;
 use tonic::{Code, Status};
 
-use super::answers::{NotHere, NotThere};
-use super::{Attempts, Group};
-use crate::proposals::{Expected, Fate};
-use crate::timing::{COMMIT_MAX, FATE_MAX, LEADERLESS_MAX};
-use crate::transport::{Lane, leader_hint, not_done};
+use super::responses::{LocalError, RemoteError};
+use super::{Backoff, Group};
+use crate::proposals::{PendingProposal, ProposalResult};
+use crate::timing::{COMMIT_MAX, RESULT_WAIT_MAX, LEADERLESS_MAX};
+use crate::transport::{Lane, leader_hint, was_not_executed};
 use crate::types::{Command, Outcome, TypeConfig};
 
 impl Group {
-    /// Commits here if this one leads, in this term if one is given.
+    /// Commits a command if this member is the leader, and only in `term` if one is given.
     pub(crate) async fn propose_here(
         &self,
         command: Command,
         term: Option<u64>,
-    ) -> Result<u64, NotHere<ProposeError>> {
-        let unknown = |reason: String| Err(NotHere::Failed(ProposeError::Unknown(reason)));
+    ) -> Result<u64, LocalError<ProposeError>> {
+        let unknown = |reason: String| Err(LocalError::Failed(ProposeError::Unknown(reason)));
         let mut expelled = self.expelled.subscribe();
         let writing = tokio::time::timeout(COMMIT_MAX, self.append(command, term));
         let written = tokio::select! {
             biased;
             written = writing => written,
-            // What it has written as a leader may be committed; it will not hear of it.
+            // Entries written as leader may still be committed, but this member will not find out.
             Ok(_) = expelled.wait_for(Option::is_some) => {
-                return unknown("this manager was taken out of the raft group".into());
+                return unknown("this manager was removed from the raft group".into());
             }
         };
         match written {
             Err(_) => unknown(format!("not committed within {COMMIT_MAX:?}")),
             Ok(Ok(written)) => match written.data.0 {
                 Ok(()) => Ok(written.log_id.index),
-                Err(rejection) => Err(NotHere::Failed(ProposeError::Rejected(rejection))),
+                Err(rejection) => Err(LocalError::Failed(ProposeError::Rejected(rejection))),
             },
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(self.elsewhere(forward))
+                Err(self.not_leader(forward))
             }
             Ok(Err(error)) => unknown(error.to_string()),
         }
@@ -80,8 +80,8 @@ impl Group {
                 limit: TRANSACTION_MAX,
             });
         }
-        let mut expected = self.proposals.expect(transaction.proposal);
-        let mut attempts = Attempts::new(LEADERLESS_MAX);
+        let mut pending_proposal = self.proposals.expect(transaction.proposal);
+        let mut backoff = Backoff::new(LEADERLESS_MAX);
         loop {
             if self.stop.is_cancelled() {
                 return Err(ProposeError::Stopping);
@@ -92,94 +92,94 @@ impl Group {
             let here = self.own_term();
             let proposed = self
                 .propose_here(command.clone(), here)
-                .map_err(NotThere::from);
-            let (mut reason, mut leader) = match self.settled(&mut expected, here, proposed).await {
+                .map_err(RemoteError::from);
+            let (mut reason, mut leader) = match self.await_result(&mut pending_proposal, here, proposed).await {
                 Ok(index) => return Ok(index),
-                Err(NotThere::Failed(error)) => return Err(error),
-                Err(NotThere::Denied(why)) => (why, None),
-                Err(NotThere::TryAgain(why, leader)) => (why, leader),
+                Err(RemoteError::Failed(error)) => return Err(error),
+                Err(RemoteError::Denied(why)) => (why, None),
+                Err(RemoteError::Retry(why, leader)) => (why, leader),
             };
             while let Some(addr) = leader.take() {
                 let term = self.term_of(&addr);
                 let proposed = self.propose_at(&addr, &transaction, term);
-                match self.settled(&mut expected, term, proposed).await {
+                match self.await_result(&mut pending_proposal, term, proposed).await {
                     Ok(index) => return Ok(index),
-                    Err(NotThere::Failed(error)) => return Err(error),
-                    Err(NotThere::TryAgain(why, hint)) => {
+                    Err(RemoteError::Failed(error)) => return Err(error),
+                    Err(RemoteError::Retry(why, hint)) => {
                         reason = why;
-                        leader = hint.filter(|hint| *hint != addr && !attempts.over());
+                        leader = hint.filter(|hint| *hint != addr && !backoff.is_expired());
                     }
-                    Err(NotThere::Denied(why)) => return Err(ProposeError::Denied(why)),
+                    Err(RemoteError::Denied(why)) => return Err(ProposeError::Denied(why)),
                 }
             }
-            if attempts.over() {
+            if backoff.is_expired() {
                 return Err(ProposeError::NoLeader(reason));
             }
-            if !self.pause(attempts.next_wait()).await {
+            if !self.pause(backoff.next_wait()).await {
                 return Err(ProposeError::Stopping);
             }
         }
     }
 
-    /// The term that the manager at this address leads in, as far as this one knows.
+    /// Returns the current term if the manager at `addr` is the known leader.
     pub(super) fn term_of(&self, addr: &str) -> Option<u64> {
         let leadership = self.leadership.borrow();
         let leader = leadership.leader.as_ref()?;
         (leader.addr == addr).then_some(leadership.term)
     }
 
-    /// The term that this one leads in, as far as it knows.
+    /// Returns the current term if this member is the known leader.
     pub(super) fn own_term(&self) -> Option<u64> {
         let leadership = self.leadership.borrow();
         let leader = leadership.leader.as_ref()?;
         (leader.raft_id == self.raft_id).then_some(leadership.term)
     }
 
-    /// How the attempt to have a proposal committed in this term has ended: by its answer, or by
-    /// what this member applies, which may be known although no answer comes.
-    pub(super) async fn settled(
+    /// Waits for the result of one attempt to commit a proposal in `term`. The result comes from
+    /// the response, or from the entries that this member applies even if no response arrives.
+    pub(super) async fn await_result(
         &self,
-        expected: &mut Expected,
+        pending_proposal: &mut PendingProposal,
         term: Option<u64>,
-        attempt: impl Future<Output = Result<u64, NotThere<ProposeError>>>,
-    ) -> Result<u64, NotThere<ProposeError>> {
+        attempt: impl Future<Output = Result<u64, RemoteError<ProposeError>>>,
+    ) -> Result<u64, RemoteError<ProposeError>> {
         if Bug::RetriedUnknown.is_back() {
-            // By who does not know his own proposals when they are applied.
+            // Retries without checking whether the proposal has been applied.
             return match attempt.await {
-                Err(NotThere::Failed(ProposeError::Unknown(why))) => {
-                    Err(NotThere::TryAgain(why, None))
+                Err(RemoteError::Failed(ProposeError::Unknown(why))) => {
+                    Err(RemoteError::Retry(why, None))
                 }
-                answer => answer,
+                response => response,
             };
         }
-        let mut fate = pin!(expected.fate(term, self.applied.clone()));
-        let known = |fate: Fate| match fate {
-            Fate::Applied(index, Outcome(Ok(()))) => Ok(index),
-            Fate::Applied(_, Outcome(Err(rejection))) => {
-                Err(NotThere::Failed(ProposeError::Rejected(rejection)))
+        let mut result = pin!(pending_proposal.result(term, self.applied.clone()));
+        let known = |result: ProposalResult| match result {
+            ProposalResult::Applied(index, Outcome(Ok(()))) => Ok(index),
+            ProposalResult::Applied(_, Outcome(Err(rejection))) => {
+                Err(RemoteError::Failed(ProposeError::Rejected(rejection)))
             }
-            Fate::Never => Err(NotThere::TryAgain("the leader has changed".into(), None)),
+            ProposalResult::Never => Err(RemoteError::Retry("the leader has changed".into(), None)),
         };
         let why = tokio::select! {
-            fate = &mut fate => return known(fate),
-            answer = attempt => match answer {
-                Err(NotThere::Failed(ProposeError::Unknown(why))) => why,
-                answer => return answer,
+            result = &mut result => return known(result),
+            response = attempt => match response {
+                Err(RemoteError::Failed(ProposeError::Unknown(why))) => why,
+                response => return response,
             },
         };
-        match tokio::time::timeout(FATE_MAX, fate).await {
-            Ok(fate) => known(fate),
-            Err(_) => Err(NotThere::Failed(ProposeError::Unknown(why))),
+        match tokio::time::timeout(RESULT_WAIT_MAX, result).await {
+            Ok(result) => known(result),
+            Err(_) => Err(RemoteError::Failed(ProposeError::Unknown(why))),
         }
     }
 
-    /// Commits at another, in this term if one is given.
+    /// Forwards a transaction to the manager at `addr`, to commit only in `term` if one is given.
     pub(super) async fn propose_at(
         &self,
         addr: &str,
         transaction: &Transaction,
         term: Option<u64>,
-    ) -> Result<u64, NotThere<ProposeError>> {
+    ) -> Result<u64, RemoteError<ProposeError>> {
         let request = ProposeRequest {
             transaction: Some(transaction.clone()),
             leader_term: term.unwrap_or(0),
@@ -190,17 +190,17 @@ impl Group {
                 .propose(request)
                 .await
         };
-        let answer = tokio::time::timeout(COMMIT_MAX * 2, call).await;
-        match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
-            Ok(answer) => match answer.into_inner() {
-                answer if answer.rejection.is_none() => Ok(answer.index),
-                answer => Err(NotThere::Failed(ProposeError::Rejected(
-                    answer.rejection.unwrap_or_default(),
+        let response = tokio::time::timeout(COMMIT_MAX * 2, call).await;
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+            Ok(response) => match response.into_inner() {
+                response if response.rejection.is_none() => Ok(response.index),
+                response => Err(RemoteError::Failed(ProposeError::Rejected(
+                    response.rejection.unwrap_or_default(),
                 ))),
             },
-            Err(status) if not_done(&status) => Err(again(addr, &status)),
-            Err(status) if denied(&status) => Err(NotThere::Denied(status.message().to_owned())),
-            Err(status) => Err(NotThere::Failed(ProposeError::Unknown(format!(
+            Err(status) if was_not_executed(&status) => Err(retry_error(addr, &status)),
+            Err(status) if denied(&status) => Err(RemoteError::Denied(status.message().to_owned())),
+            Err(status) => Err(RemoteError::Failed(ProposeError::Unknown(format!(
                 "manager {addr}: {}",
                 status.message()
             )))),
@@ -208,12 +208,12 @@ impl Group {
     }
 }
 
-pub(super) fn again<E>(addr: &str, status: &Status) -> NotThere<E> {
+pub(super) fn retry_error<E>(addr: &str, status: &Status) -> RemoteError<E> {
     let reason = format!("manager {addr}: {}", status.message());
-    NotThere::TryAgain(reason, leader_hint(status))
+    RemoteError::Retry(reason, leader_hint(status))
 }
 
-/// Whether the request was refused for who sent it, before anybody looked at what it asks for.
+/// Returns whether the request failed authentication or authorization, and so was not processed.
 pub(super) fn denied(status: &Status) -> bool {
     matches!(
         status.code(),

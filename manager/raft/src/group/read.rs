@@ -1,4 +1,4 @@
-//! Reads that see everything that was acknowledged before.
+//! Linearizable reads, which see every write acknowledged before them.
 
 use std::sync::Arc;
 
@@ -10,54 +10,54 @@ use swarm_store::{Member, ReadError, State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::answers::{NotHere, NotThere, received, refused};
-use super::propose::again;
-use super::{Attempts, Group};
+use super::responses::{LocalError, RemoteError, member_from_proto, refused};
+use super::propose::retry_error;
+use super::{Backoff, Group};
 use crate::timing::{LEADERLESS_MAX, READ_MAX};
 use crate::transport::Lane;
 
 impl Group {
-    /// The index that a read must have applied, if this one leads.
-    pub(crate) async fn read_index_here(self: &Arc<Self>) -> Result<u64, NotHere<ReadError>> {
+    /// Returns the index that a read must wait for, if this member is the leader.
+    pub(crate) async fn read_index_here(self: &Arc<Self>) -> Result<u64, LocalError<ReadError>> {
         let group = Arc::downgrade(self);
         let ask = async move {
             match group.upgrade() {
-                Some(group) => group.ask_for_read_index().await,
-                None => Err(NotHere::Failed(ReadError::Stopping)),
+                Some(group) => group.confirm_read_index().await,
+                None => Err(LocalError::Failed(ReadError::Stopping)),
             }
         };
         self.reads.join(ask).await
     }
 
-    pub(super) async fn ask_for_read_index(&self) -> Result<u64, NotHere<ReadError>> {
-        let asked = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
-        let no_leader = |reason: String| Err(NotHere::Failed(ReadError::NoLeader(reason)));
-        match tokio::time::timeout(READ_MAX, asked).await {
+    pub(super) async fn confirm_read_index(&self) -> Result<u64, LocalError<ReadError>> {
+        let confirming = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
+        let no_leader = |reason: String| Err(LocalError::Failed(ReadError::NoLeader(reason)));
+        match tokio::time::timeout(READ_MAX, confirming).await {
             Err(_) => no_leader(format!("no quorum has answered within {READ_MAX:?}")),
             Ok(Ok((read, _))) => Ok(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
-                Err(self.elsewhere(forward))
+                Err(self.not_leader(forward))
             }
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(error)))) => {
                 no_leader(error.to_string())
             }
             Ok(Err(RaftError::Fatal(_))) if self.stop.is_cancelled() => {
-                Err(NotHere::Failed(ReadError::Stopping))
+                Err(LocalError::Failed(ReadError::Stopping))
             }
             Ok(Err(RaftError::Fatal(error))) => no_leader(error.to_string()),
         }
     }
 
-    pub(super) async fn read_index_at(&self, addr: &str) -> Result<u64, NotThere<ReadError>> {
+    pub(super) async fn read_index_at(&self, addr: &str) -> Result<u64, RemoteError<ReadError>> {
         let call = async {
             let mut client = self.pool.client(addr, Lane::Requests)?;
             client.read_index(ReadIndexRequest {}).await
         };
-        let answer = tokio::time::timeout(READ_MAX * 3, call).await;
-        match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
-            Ok(answer) => Ok(answer.into_inner().index),
-            // A read changes nothing: it can always be tried again.
-            Err(status) => Err(again(addr, &status)),
+        let response = tokio::time::timeout(READ_MAX * 3, call).await;
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+            Ok(response) => Ok(response.into_inner().index),
+            // A read has no side effects, so it is always safe to retry.
+            Err(status) => Err(retry_error(addr, &status)),
         }
     }
 
@@ -65,29 +65,29 @@ impl Group {
         if Bug::OwnReplicaRead.is_back() {
             return Ok(self.store.state());
         }
-        let attempts = Attempts::new(LEADERLESS_MAX);
-        let give_up = attempts.give_up;
+        let backoff = Backoff::new(LEADERLESS_MAX);
+        let deadline = backoff.deadline;
         let index = self
-            .of_leader(
-                attempts,
+            .query_leader(
+                backoff,
                 || self.read_index_here(),
                 |addr| async move { self.read_index_at(&addr).await },
             )
             .await?;
-        self.state_with(index, give_up).await
+        self.state_with(index, deadline).await
     }
 
-    /// The state once it has that entry.
+    /// Waits until entry `index` is applied, and returns the state.
     pub(super) async fn state_with(
         &self,
         index: u64,
-        give_up: Instant,
+        deadline: Instant,
     ) -> Result<Arc<State>, ReadError> {
         let mut applied = self.applied.clone();
         let reached = applied.wait_for(|applied| applied.is_some_and(|id| id.index >= index));
         tokio::select! {
             () = self.stop.cancelled() => Err(ReadError::Stopping),
-            () = tokio::time::sleep_until(give_up) => Err(ReadError::NoLeader(
+            () = tokio::time::sleep_until(deadline) => Err(ReadError::NoLeader(
                 format!("this manager has not applied entry {index} yet"),
             )),
             reached = reached => match reached {
@@ -97,64 +97,64 @@ impl Group {
         }
     }
 
-    /// Leader: the newest state. Whoever does not lead any more, or cannot know, is refused.
+    /// Returns the latest state on the leader. Fails if leadership is lost or cannot be confirmed.
     pub(super) async fn newest_here(self: &Arc<Self>) -> Result<Arc<State>, Status> {
         let refuse = |error: ReadError| refused(&error.to_string(), None);
         let index = self.read_index_here().await.map_err(|error| match error {
-            NotHere::Elsewhere(leader) => refused("this manager does not lead", leader),
-            NotHere::Failed(error) => refuse(error),
+            LocalError::NotLeader(leader) => refused("this manager is not the leader", leader),
+            LocalError::Failed(error) => refuse(error),
         })?;
-        let give_up = Instant::now() + READ_MAX;
-        self.state_with(index, give_up).await.map_err(refuse)
+        let deadline = Instant::now() + READ_MAX;
+        self.state_with(index, deadline).await.map_err(refuse)
     }
 
-    /// The members, if this one leads.
-    pub(crate) fn members_here(&self) -> Result<Vec<Member>, NotHere<ReadError>> {
+    /// Returns the members if this member is the leader.
+    pub(crate) fn members_here(&self) -> Result<Vec<Member>, LocalError<ReadError>> {
         if self.raft.is_leader() {
             Ok(self.members())
         } else {
-            Err(NotHere::Elsewhere(self.leader_addr()))
+            Err(LocalError::NotLeader(self.leader_addr()))
         }
     }
 
-    pub(super) async fn members_at(&self, addr: &str) -> Result<Vec<Member>, NotThere<ReadError>> {
+    pub(super) async fn members_at(&self, addr: &str) -> Result<Vec<Member>, RemoteError<ReadError>> {
         let call = async {
             let mut client = self.pool.client(addr, Lane::Requests)?;
             client.members(MembersRequest {}).await
         };
-        let answer = tokio::time::timeout(READ_MAX * 2, call).await;
-        match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
-            Ok(answer) => Ok(answer
+        let response = tokio::time::timeout(READ_MAX * 2, call).await;
+        match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer"))) {
+            Ok(response) => Ok(response
                 .into_inner()
                 .members
                 .into_iter()
-                .map(received)
+                .map(member_from_proto)
                 .collect()),
-            Err(status) => Err(again(addr, &status)),
+            Err(status) => Err(retry_error(addr, &status)),
         }
     }
 
-    /// The members as the leader hears them.
-    pub(crate) async fn members_heard(&self) -> Result<Vec<Member>, ReadError> {
-        self.of_leader(
-            Attempts::new(LEADERLESS_MAX),
+    /// Returns the members with their reachability, as seen by the leader.
+    pub(crate) async fn members_from_leader(&self) -> Result<Vec<Member>, ReadError> {
+        self.query_leader(
+            Backoff::new(LEADERLESS_MAX),
             || std::future::ready(self.members_here()),
             |addr| async move { self.members_at(&addr).await },
         )
         .await
     }
 
-    /// What only the leader can say, which may be this one: asks until there is one. Nothing is
-    /// changed by asking, so it can always be asked again.
-    pub(super) async fn of_leader<T, H, A>(
+    /// Runs a read-only query on the leader: `here` if this member leads, otherwise `at` with the
+    /// leader's address. Retries until a leader responds or the deadline passes.
+    pub(super) async fn query_leader<T, H, A>(
         &self,
-        mut attempts: Attempts,
+        mut backoff: Backoff,
         here: impl Fn() -> H,
         at: impl Fn(String) -> A,
     ) -> Result<T, ReadError>
     where
-        H: Future<Output = Result<T, NotHere<ReadError>>>,
-        A: Future<Output = Result<T, NotThere<ReadError>>>,
+        H: Future<Output = Result<T, LocalError<ReadError>>>,
+        A: Future<Output = Result<T, RemoteError<ReadError>>>,
     {
         loop {
             if self.stop.is_cancelled() {
@@ -165,36 +165,36 @@ impl Group {
             }
             let mut reason = "none is known".to_owned();
             let mut leader = match here().await {
-                Ok(said) => return Ok(said),
-                Err(NotHere::Failed(ReadError::NoLeader(why))) => {
+                Ok(value) => return Ok(value),
+                Err(LocalError::Failed(ReadError::NoLeader(why))) => {
                     reason = why;
                     None
                 }
-                Err(NotHere::Failed(error)) => return Err(error),
-                Err(NotHere::Elsewhere(leader)) => leader,
+                Err(LocalError::Failed(error)) => return Err(error),
+                Err(LocalError::NotLeader(leader)) => leader,
             };
             while let Some(addr) = leader.take() {
-                // What is only asked for can be asked elsewhere: nobody waits for a leader that hangs.
-                let said = tokio::select! {
-                    said = at(addr.clone()) => said,
-                    () = self.led_elsewhere(&addr) => {
-                        Err(NotThere::TryAgain(format!("manager {addr} leads no more"), None))
+                // A query can be repeated, so abandon a hung leader as soon as another is elected.
+                let value = tokio::select! {
+                    value = at(addr.clone()) => value,
+                    () = self.wait_for_other_leader(&addr) => {
+                        Err(RemoteError::Retry(format!("manager {addr} is no longer the leader"), None))
                     }
                 };
-                match said {
-                    Ok(said) => return Ok(said),
-                    Err(NotThere::Failed(error)) => return Err(error),
-                    Err(NotThere::Denied(why)) => reason = why,
-                    Err(NotThere::TryAgain(why, hint)) => {
+                match value {
+                    Ok(value) => return Ok(value),
+                    Err(RemoteError::Failed(error)) => return Err(error),
+                    Err(RemoteError::Denied(why)) => reason = why,
+                    Err(RemoteError::Retry(why, hint)) => {
                         reason = why;
-                        leader = hint.filter(|hint| *hint != addr && !attempts.over());
+                        leader = hint.filter(|hint| *hint != addr && !backoff.is_expired());
                     }
                 }
             }
-            if attempts.over() {
+            if backoff.is_expired() {
                 return Err(ReadError::NoLeader(reason));
             }
-            if !self.pause(attempts.next_wait()).await {
+            if !self.pause(backoff.next_wait()).await {
                 return Err(ReadError::Stopping);
             }
         }

@@ -1,4 +1,4 @@
-//! The log on a real disk: openraft's own suite, restarts, damage, size of what sled is given.
+//! Tests of the log storage: openraft's test suite, restarts, corruption and sled's value sizes.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -12,7 +12,7 @@ use openraft::vote::RaftLeaderIdExt as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 use proptest::prelude::*;
 use swarm_disk::SystemDisk;
-use swarm_disk::memory::{MemoryDisk, Weather};
+use swarm_disk::memory::{MemoryDisk, FaultInjector};
 use swarm_identity::DataKey;
 use swarm_proto::v1::Transaction;
 use tempfile::TempDir;
@@ -21,7 +21,7 @@ use super::*;
 use crate::snapshot::Snapshots;
 use crate::state_machine::StateMachine;
 use crate::types::Command;
-use crate::weight::Scales;
+use crate::snapshot_policy::LogMeter;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId {
@@ -41,8 +41,8 @@ fn entry(term: u64, index: u64, size: usize) -> Entry {
     }
 }
 
-async fn open(dir: &Path, key: &DataKey) -> Result<(LogStore, WriterEnd), DiskError> {
-    open_on(SystemDisk::shared(), Threads::Own, dir, key).await
+async fn open(dir: &Path, key: &DataKey) -> Result<(LogStore, WriterHandle), DiskError> {
+    open_on(SystemDisk::shared(), Threads::Dedicated, dir, key).await
 }
 
 async fn open_on(
@@ -50,7 +50,7 @@ async fn open_on(
     threads: Threads,
     dir: &Path,
     key: &DataKey,
-) -> Result<(LogStore, WriterEnd), DiskError> {
+) -> Result<(LogStore, WriterHandle), DiskError> {
     let blocking = threads.blocking();
     LogStore::open(disk, dir, key, threads, blocking, FatalReporter::new()).await
 }
@@ -61,7 +61,7 @@ async fn append(log: &mut LogStore, entries: Vec<Entry>) {
     flushed.await.unwrap().unwrap();
 }
 
-async fn close(log: LogStore, writer: WriterEnd) {
+async fn close(log: LogStore, writer: WriterHandle) {
     writer.close().await;
     drop(log);
 }
@@ -70,7 +70,7 @@ fn blobs(dir: &Path) -> usize {
     std::fs::read_dir(dir.join("log/blobs")).map_or(0, Iterator::count)
 }
 
-/// A log and a state machine on the machine's disk, or on one in memory without threads.
+/// Builds a log and a state machine on the host's disk, or on an in-memory disk without threads.
 struct Builder {
     memory: bool,
 }
@@ -81,9 +81,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let key = DataKey::random();
         let (disk, threads) = if self.memory {
             let disk: Arc<dyn swarm_disk::Disk> = Arc::new(MemoryDisk::default());
-            (disk, Threads::Callers)
+            (disk, Threads::CallerRuntime)
         } else {
-            (SystemDisk::shared(), Threads::Own)
+            (SystemDisk::shared(), Threads::Dedicated)
         };
         let opened = open_on(disk.clone(), threads, dir.path(), &key).await;
         let (log, _writer) = opened.unwrap();
@@ -92,7 +92,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let machine = StateMachine::restore(
             snapshots,
             found,
-            Scales::new(1 << 20),
+            LogMeter::new(1 << 20),
             threads.blocking(),
             FatalReporter::new(),
         );
@@ -166,7 +166,7 @@ async fn large_entries_span_keys_and_no_page_becomes_a_blob() {
     let (mut log, writer) = open(dir.path(), &key).await.unwrap();
     assert_eq!(log.try_get_log_entries(0..7).await.unwrap(), entries);
     assert_eq!(log.try_get_log_entries(5..=5).await.unwrap(), entries[5..6]);
-    // The limit of a message is reached by the second entry.
+    // The 1 MiB message limit is reached by the second large entry.
     assert_eq!(
         log.limited_get_log_entries(0, 7).await.unwrap(),
         entries[..6]
@@ -217,8 +217,8 @@ async fn disk(dir: &Path, key: &DataKey) -> Result<(LogDatabase, Recovered), Dis
     LogDatabase::open(SystemDisk::shared(), dir, Sealer::new(key)).await
 }
 
-/// A log whose entries from 10 on were replaced by those of a later term, with what some of its
-/// keys held before.
+/// Writes a log whose entries from index 10 on were replaced by entries of a later term. Returns
+/// the replaced records.
 async fn rewritten(dir: &Path, key: &DataKey, size: usize) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = |term, range: std::ops::Range<u64>| -> Vec<Entry> {
         range.map(|index| entry(term, index, size)).collect()
@@ -240,7 +240,7 @@ async fn rewritten(dir: &Path, key: &DataKey, size: usize) -> Vec<(Vec<u8>, Vec<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn older_versions_of_records_do_not_pass_for_the_log() {
+async fn stale_records_are_detected_as_damage() {
     for size in [10, 20_000] {
         for behind in [false, true] {
             let (dir, key) = (tempfile::tempdir().unwrap(), DataKey::random());
@@ -252,7 +252,7 @@ async fn older_versions_of_records_do_not_pass_for_the_log() {
                 disk.sync().await.unwrap();
                 // A power cut: the mark is older than the log.
             }
-            // Pages go back one by one, and all together.
+            // Restore the stale records one at a time, then all together.
             for stale in old.iter().map(std::slice::from_ref).chain([&old[..]]) {
                 let copy = tempfile::tempdir().unwrap();
                 let copied = std::process::Command::new("cp")
@@ -276,7 +276,7 @@ async fn older_versions_of_records_do_not_pass_for_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_purge_and_a_truncation_that_were_cut_short_are_no_damage() {
+async fn an_interrupted_purge_or_truncation_is_recovered() {
     let (dir, key) = (tempfile::tempdir().unwrap(), DataKey::random());
     let entries: Vec<Entry> = (0..4).map(|index| entry(1, index, 20_000)).collect();
     let part = |index: u64, part: u16| [&index.to_be_bytes()[..], &part.to_be_bytes()].concat();
@@ -286,11 +286,11 @@ async fn a_purge_and_a_truncation_that_were_cut_short_are_no_damage() {
     open.write_mark(Mark::new(Some(id(1, 3)), 0)).unwrap();
     let kept = open.raw().get(&part(1, 2)).unwrap().unwrap();
     open.purge(&id(1, 1), 3).unwrap();
-    // Of a purged entry its beginning is gone, and a part is left.
+    // Simulate an interrupted purge: the entry's first part is gone, a later part remains.
     open.raw().put(&part(1, 2), kept).unwrap();
     open.truncate_after(Some(id(1, 2))).await.unwrap();
     open.append(Some(id(1, 2)), &entries[3..]).unwrap();
-    // Of a truncated entry the end is gone, and the beginning is left.
+    // Simulate an interrupted truncation: the entry's last parts are gone, the first remain.
     open.raw().remove(&part(3, 3)).unwrap();
     open.raw().remove(&part(3, 2)).unwrap();
     open.sync().await.unwrap();
@@ -319,7 +319,7 @@ async fn a_log_without_its_mark_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_anywhere_in_the_file_is_never_taken_for_data() {
+async fn damage_anywhere_in_the_file_never_yields_wrong_entries() {
     let dir = tempfile::tempdir().unwrap();
     let key = DataKey::random();
     let (mut log, writer) = open(dir.path(), &key).await.unwrap();
@@ -348,7 +348,7 @@ async fn damage_anywhere_in_the_file_is_never_taken_for_data() {
                 assert!(matches!(error, DiskError::Damaged { .. }), "{error}");
                 refused += 1;
             }
-            // The place was free, or held what has been written again since.
+            // The damaged bytes were unused, or held data that has since been rewritten.
             Ok((mut log, writer)) => {
                 assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries);
                 close(log, writer).await;
@@ -359,7 +359,7 @@ async fn damage_anywhere_in_the_file_is_never_taken_for_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_failed_write_nothing_is_acknowledged_and_the_owner_knows() {
+async fn a_failed_write_stops_acknowledgements_and_is_reported_as_fatal() {
     let dir = tempfile::tempdir().unwrap();
     let sealer = Sealer::new(&DataKey::random());
     let opened = LogDatabase::open(SystemDisk::shared(), dir.path(), sealer).await;
@@ -369,8 +369,8 @@ async fn after_a_failed_write_nothing_is_acknowledged_and_the_owner_knows() {
     let (mut log, _writer) = LogStore::start(
         disk.failing(),
         found,
-        Threads::Own,
-        Threads::Own.blocking(),
+        Threads::Dedicated,
+        Threads::Dedicated.blocking(),
         fatal,
     )
     .unwrap();
@@ -389,12 +389,12 @@ async fn after_a_failed_write_nothing_is_acknowledged_and_the_owner_knows() {
 }
 
 #[tokio::test]
-async fn entries_of_every_length_around_the_longest_of_one_record_are_read_again() {
+async fn entries_near_the_record_size_limit_survive_a_restart() {
     let memory: Arc<dyn swarm_disk::Disk> = Arc::new(MemoryDisk::default());
     let (dir, key) = (Path::new("/raft"), DataKey::random());
-    let opened = open_on(memory.clone(), Threads::Callers, dir, &key).await;
+    let opened = open_on(memory.clone(), Threads::CallerRuntime, dir, &key).await;
     let (mut log, writer) = opened.unwrap();
-    let limit = crate::disk::PIECE_MAX;
+    let limit = crate::log_database::PIECE_MAX;
     let sizes = (limit - 100..limit + 10).chain(2 * limit - 100..2 * limit + 10);
     let entries: Vec<Entry> = (0..)
         .zip(sizes)
@@ -410,7 +410,7 @@ async fn entries_of_every_length_around_the_longest_of_one_record_are_read_again
     }
     close(log, writer).await;
 
-    let opened = open_on(memory, Threads::Callers, dir, &key).await;
+    let opened = open_on(memory, Threads::CallerRuntime, dir, &key).await;
     let (mut log, writer) = opened.unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries);
     close(log, writer).await;
@@ -437,7 +437,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
     #[test]
-    fn the_log_is_what_a_list_would_be(steps in prop::collection::vec(step(), 1..25)) {
+    fn the_log_behaves_like_a_list(steps in prop::collection::vec(step(), 1..25)) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
@@ -482,11 +482,11 @@ proptest! {
     }
 }
 
-/// Completes a sync when the test says so, or never.
+/// A fault injector that blocks each sync until the test adds a permit.
 struct Slow(Semaphore);
 
 #[async_trait::async_trait]
-impl Weather for Slow {
+impl FaultInjector for Slow {
     async fn sync(&self, _: &Path) -> io::Result<()> {
         self.0.acquire().await.map_err(io::Error::other)?.forget();
         Ok(())
@@ -497,7 +497,7 @@ impl Weather for Slow {
     }
 }
 
-/// Whatever is polled until nothing moves any more.
+/// Yields until all other tasks are blocked.
 async fn settle() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
@@ -505,13 +505,13 @@ async fn settle() {
 }
 
 #[tokio::test]
-async fn nothing_is_acknowledged_before_its_sync_and_a_crash_keeps_what_was() {
+async fn entries_are_acknowledged_only_after_a_sync_and_survive_a_crash() {
     for survive in [0, 1, usize::MAX] {
         let slow = Arc::new(Slow(Semaphore::new(100)));
         let memory = MemoryDisk::new(slow.clone());
         let (dir, key) = (Path::new("/raft"), DataKey::random());
         let disk: Arc<dyn swarm_disk::Disk> = Arc::new(memory.clone());
-        let opened = open_on(disk.clone(), Threads::Callers, dir, &key).await;
+        let opened = open_on(disk.clone(), Threads::CallerRuntime, dir, &key).await;
         let (mut log, writer) = opened.unwrap();
         append(&mut log, (0..5).map(|i| entry(1, i, 100)).collect()).await;
         log.save_vote(&Vote::new(2, 7)).await.unwrap();
@@ -525,14 +525,14 @@ async fn nothing_is_acknowledged_before_its_sync_and_a_crash_keeps_what_was() {
         settle().await;
         assert!(flushed.try_recv().is_err() && !vote.is_finished());
         vote.abort();
-        // The power goes: whatever was being done ends where it is.
+        // Power cut: abort all work in progress.
         writer.kill();
         drop(log);
         settle().await;
         memory.crash(&mut |most| survive.min(most));
         slow.0.add_permits(100);
 
-        let opened = open_on(disk, Threads::Callers, dir, &key).await;
+        let opened = open_on(disk, Threads::CallerRuntime, dir, &key).await;
         let (mut log, writer) = opened.unwrap();
         let found = log.try_get_log_entries(..).await.unwrap();
         let all: Vec<Entry> = (0..5)

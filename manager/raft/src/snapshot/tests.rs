@@ -17,7 +17,7 @@ fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
-/// After an entry that does nothing.
+/// Returns the state after an empty transaction at `index`.
 fn state(index: u64) -> State {
     let empty = swarm_store::testing::transaction([]);
     State::default().apply(index, &empty).unwrap().state
@@ -49,7 +49,7 @@ async fn the_newest_snapshot_survives_and_older_ones_are_deleted() {
 }
 
 #[tokio::test]
-async fn who_has_stopped_deletes_nothing_that_another_one_has_found() {
+async fn a_closed_snapshot_directory_deletes_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let sealer = Sealer::new(&DataKey::random());
     let (snapshots, _) = Snapshots::open(SystemDisk::shared(), dir.path(), sealer.clone()).unwrap();
@@ -77,9 +77,9 @@ async fn a_damaged_snapshot_is_refused_with_its_name() {
     let file = std::fs::read_dir(dir.path()).unwrap().next().unwrap();
     let path = file.unwrap().path();
     let whole = std::fs::read(&path).unwrap();
-    for place in 0..whole.len() {
+    for offset in 0..whole.len() {
         let mut damaged = whole.clone();
-        damaged[place] ^= 1;
+        damaged[offset] ^= 1;
         std::fs::write(&path, damaged).unwrap();
         let error = Snapshots::open(SystemDisk::shared(), dir.path(), sealer.clone())
             .err()
@@ -89,7 +89,7 @@ async fn a_damaged_snapshot_is_refused_with_its_name() {
     }
 }
 
-/// A state of a few pieces.
+/// Returns a state that is large enough for several pieces.
 fn large() -> State {
     use swarm_store::testing::{create, node, transaction};
     let nodes = (0..300).map(|number| {
@@ -125,22 +125,22 @@ fn pieces_give_the_state_and_the_same_bytes() {
 }
 
 #[test]
-fn no_piece_is_missing_moved_doubled_or_another_files() {
+fn missing_reordered_duplicated_and_foreign_pieces_are_detected() {
     let state = large();
     let sealer = Sealer::new(&DataKey::random());
     let bytes = file_of(&state, &sealer);
     let EncodedState::Pieces(pieces) = SnapshotFile::open(&sealer, &bytes).unwrap().state else {
         panic!("of this version");
     };
-    let places: Vec<_> = pieces
-        .places
+    let ranges: Vec<_> = pieces
+        .ranges
         .into_iter()
         .map(|(_, sealed)| sealed.start - LENGTH..sealed.end)
         .collect();
-    assert!(places.len() > 3, "{} pieces", places.len());
-    let (one, two) = (places[0].clone(), places[1].clone());
+    assert!(ranges.len() > 3, "{} pieces", ranges.len());
+    let (one, two) = (ranges[0].clone(), ranges[1].clone());
     let cut = |from: usize, to: usize| [&bytes[..from], &bytes[to..]].concat();
-    let last = places.last().unwrap().end;
+    let last = ranges.last().unwrap().end;
     let twice = [&bytes[..one.end], &bytes[one.start..]].concat();
     let swapped = [
         &bytes[..one.start],
@@ -170,11 +170,11 @@ fn no_piece_is_missing_moved_doubled_or_another_files() {
 }
 
 #[test]
-fn a_file_of_the_version_before_is_read() {
+fn a_version_1_snapshot_file_is_read() {
     let (sealer, state) = (Sealer::new(&DataKey::random()), state(7));
-    let place = encode(&meta(7)).unwrap();
-    let length = u32::try_from(place.len()).unwrap().to_le_bytes();
-    let plain = [&length[..], &place, &state.encode()].concat();
+    let encoded_meta = encode(&meta(7)).unwrap();
+    let length = u32::try_from(encoded_meta.len()).unwrap().to_le_bytes();
+    let plain = [&length[..], &encoded_meta, &state.encode()].concat();
     let file = [&MAGIC_ONE[..], &sealer.seal(MAGIC_ONE, &plain)].concat();
     let restored = SnapshotFile::open(&sealer, &file).unwrap().restore();
     let restored = restored.unwrap();

@@ -1,4 +1,4 @@
-//! What a former manager can still do with the certificate that it has kept: nothing.
+//! Tests that a former manager cannot disrupt the group with its old certificate.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use crate::lab::*;
 /// A term that no election has reached.
 const TERM: u64 = 1000;
 
-/// openraft's messages as `swarm-raft` writes them: a format version, then postcard.
+/// Encodes an openraft message like `swarm-raft` does: a format version, then postcard.
 fn encoded(message: &impl serde::Serialize) -> Vec<u8> {
     postcard::to_extend(message, vec![1]).unwrap()
 }
 
-/// Everything by which a member could have itself taken for the leader, sent to the member `to`.
+/// Sends the member `to` every kind of message that could establish `me` as leader.
 async fn usurp(
     client: &mut RaftClient<Channel>,
     to: u64,
@@ -59,7 +59,7 @@ async fn usurp(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_former_manager_with_a_higher_vote_disturbs_nobody() {
+async fn a_former_manager_with_a_higher_term_cannot_disrupt_the_group() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(4, |_| {}).await;
     let lead = leader(&hosts).await;
@@ -74,8 +74,8 @@ async fn a_former_manager_with_a_higher_vote_disturbs_nobody() {
     for host in hosts.iter().filter(|host| host.running.is_some()) {
         host.has_applied(index).await;
         let mut client = RaftClient::new(identity.channel(&host.addr.to_string()).unwrap());
-        for (what, answer) in usurp(&mut client, host.node().raft_id(), raft_id).await {
-            let code = answer.map_err(|status| status.code());
+        for (what, response) in usurp(&mut client, host.node().raft_id(), raft_id).await {
+            let code = response.map_err(|status| status.code());
             assert_eq!(code, Err(Code::PermissionDenied), "{what}");
         }
     }
@@ -91,7 +91,7 @@ async fn a_former_manager_with_a_higher_vote_disturbs_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_knows_its_leader_as_a_worker_only_hears_it_all_the_same() {
+async fn a_lagging_replica_accepts_a_leader_that_it_knows_as_a_worker() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(4, |_| {}).await;
     let lead = leader(&hosts).await;
@@ -115,7 +115,8 @@ async fn a_replica_that_knows_its_leader_as_a_worker_only_hears_it_all_the_same(
         .unwrap();
     drop(leading);
 
-    // Of the others one goes for good and one hands over: who leads now has only the late one beside it.
+    // Remove one of the other two members and stop the other. The new leader then needs the lagging
+    // member for its quorum.
     let lead = leader(&hosts).await;
     let others = (0..4).filter(|&host| host != again && host != late);
     let (stays, goes) = match others.collect::<Vec<_>>()[..] {

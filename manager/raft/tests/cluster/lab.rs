@@ -1,5 +1,5 @@
-//! Managers in one process, each with a runtime, a directory and a port of its
-//! own, over real TCP and mutual TLS. Killing one drops all of that at once.
+//! A test harness that runs several managers in one process, over real TCP and mutual TLS. Each has
+//! its own runtime, directory and port. Killing a manager drops its runtime at once.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,8 +25,8 @@ use tokio::runtime::Runtime;
 use tokio::time::Sleep;
 use zeroize::Zeroizing;
 
-/// What a wait ends with when the awaited fact never becomes true.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of every wait in these tests.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Lab {
     pub(crate) root: Arc<RootCa>,
@@ -43,12 +43,12 @@ pub(crate) struct Host {
     pub(crate) running: Option<(Runtime, Arc<RaftNode>)>,
 }
 
-/// What a host is on the network with. Pulled out, whatever goes through it breaks.
+/// A host's network link, with fault injection. While it is pulled, all I/O on it fails.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cable {
     pulled: Arc<AtomicBool>,
     hung: Arc<AtomicBool>,
-    /// Bytes a second that each connection receives; 0 = as they come.
+    /// Receive rate limit per connection in bytes per second; 0 is unlimited.
     rate: Arc<AtomicU64>,
 }
 
@@ -61,12 +61,12 @@ impl Cable {
         self.pulled.store(false, Ordering::SeqCst);
     }
 
-    /// From now on nothing goes through it, for good, and nothing breaks: as if the process hung.
+    /// Blocks all I/O permanently without errors, as if the process hung.
     pub(crate) fn hang(&self) {
         self.hung.store(true, Ordering::SeqCst);
     }
 
-    /// From now on each connection receives no more than so many bytes a second.
+    /// Limits each connection to receiving `rate` bytes per second.
     pub(crate) fn narrow(&self, rate: u64) {
         self.rate.store(rate, Ordering::SeqCst);
     }
@@ -97,7 +97,7 @@ impl Net for Cable {
     }
 }
 
-/// What goes through a cable, and until when it is busy with what came before.
+/// A stream or listener on a [`Cable`], with the timer of its rate limit.
 #[derive(Debug)]
 pub(crate) struct Wire<T>(T, Cable, Option<Pin<Box<Sleep>>>);
 
@@ -136,7 +136,7 @@ impl AsyncRead for Wire<BoxStream> {
         let mut some = into.take(64 << 10);
         let read = Pin::new(&mut self.0).poll_read(context, &mut some);
         let count = some.filled().len();
-        // SAFETY: `some` is the unfilled part of `into`, and so much of it has been filled.
+        // SAFETY: `some` is the unfilled part of `into`, and `count` bytes of it have been filled.
         unsafe { into.assume_init(count) };
         into.advance(count);
         let takes = Duration::from_secs(1).mul_f64(count as f64 / rate as f64);
@@ -168,7 +168,7 @@ impl AsyncWrite for Wire<BoxStream> {
     }
 }
 
-/// A node's certificate, issued from the state at `as_of`.
+/// Returns a node's key material, issued from the state at index `as_of`.
 pub(crate) fn material(root: &RootCa, node: &str, role: NodeRole, as_of: u64) -> KeyMaterial {
     let key = NewKey::generate().unwrap();
     let subject = PeerIdentity {
@@ -193,7 +193,7 @@ pub(crate) fn manager(id: &str) -> Node {
     made
 }
 
-/// A transaction that anyone can count: a network of this number.
+/// Returns a transaction that creates network `number`, so that tests can count applied writes.
 pub(crate) fn numbered(number: usize) -> Transaction {
     let (id, name) = (format!("net{number}"), format!("network-{number}"));
     let subnet = format!("10.{}.{}.0/24", number / 250 + 1, number % 250);
@@ -225,7 +225,7 @@ impl Lab {
         }
     }
 
-    /// The first `count` managers, all voters.
+    /// Starts a cluster of `count` managers, all voters.
     pub(crate) async fn cluster(&self, count: usize, configure: fn(&mut RaftConfig)) -> Vec<Host> {
         let mut hosts = vec![self.host("n1", configure)];
         hosts[0].bootstrap().await;
@@ -274,8 +274,8 @@ impl Host {
             let listener = Listener::bind(&addr, identity).await.unwrap();
             let store = node.store().clone();
             let role = move |peer: &PeerIdentity| {
-                let standing = (store.state()).standing(&peer.node_id, peer.role, peer.as_of);
-                standing.ok_or_else(|| "removed".to_owned())
+                let effective_role = (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
+                effective_role.ok_or_else(|| "removed".to_owned())
             };
             let server = swarm_identity::grpc_server()
                 .layer(AuthorizeLayer::with_check(Arc::new(role)))
@@ -317,7 +317,7 @@ impl Host {
         newcomer.certify(self.node().propose(made).await.unwrap());
     }
 
-    /// Gives it a certificate from the state at `as_of`, as the CA does.
+    /// Installs a certificate issued from the state at index `as_of`, as the CA would.
     pub(crate) fn certify(&self, as_of: u64) {
         let renewed = material(&self.root, &self.id(), NodeRole::Manager, as_of);
         self.identity.replace(renewed).unwrap();
@@ -327,8 +327,8 @@ impl Host {
     pub(crate) fn kill(&mut self) {
         let (runtime, node) = self.running.take().unwrap();
         drop(node);
-        // A process that is killed leaves no thread behind which still writes a snapshot.
-        let ended = std::thread::spawn(move || runtime.shutdown_timeout(PATIENCE));
+        // Wait for the threads: a killed process cannot go on writing a snapshot.
+        let ended = std::thread::spawn(move || runtime.shutdown_timeout(TIMEOUT));
         ended.join().unwrap();
     }
 
@@ -353,7 +353,7 @@ impl Drop for Host {
 }
 
 pub(crate) async fn within<T>(what: &str, fact: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, fact)
+    tokio::time::timeout(TIMEOUT, fact)
         .await
         .unwrap_or_else(|_| panic!("{what} takes too long"))
 }
@@ -365,16 +365,16 @@ pub(crate) async fn leads(node: &RaftNode) {
         .unwrap();
 }
 
-/// Which of the running hosts leads.
+/// Waits for a leader among the running hosts and returns its index.
 pub(crate) async fn leader(hosts: &[Host]) -> usize {
     let running = hosts
         .iter()
         .enumerate()
         .filter(|(_, host)| host.running.is_some());
-    let waits = running.map(|(place, host)| {
+    let waits = running.map(|(index, host)| {
         Box::pin(async move {
             leads(host.node()).await;
-            place
+            index
         })
     });
     futures::future::select_all(waits).await.0
@@ -402,7 +402,7 @@ pub(crate) fn often_snapshots(config: &mut RaftConfig) {
     config.kept_entries = 10;
 }
 
-/// Makes the node a manager again: the index of the state that says so.
+/// Promotes the node to manager and returns the log index of the promotion.
 pub(crate) async fn promote(leading: &RaftNode, id: &str) -> u64 {
     let state = leading.read().await.unwrap();
     let promoted = Node {
@@ -415,7 +415,7 @@ pub(crate) async fn promote(leading: &RaftNode, id: &str) -> u64 {
         .unwrap()
 }
 
-/// Takes a member out of the group, then role and raft ID from its node, as a demotion does.
+/// Demotes a manager: removes it from the group, then clears its node's role and Raft ID.
 pub(crate) async fn demote(leading: &RaftNode, id: &str, raft_id: u64) {
     leading.remove_member(raft_id).await.unwrap();
     let state = leading.read().await.unwrap();

@@ -1,8 +1,8 @@
-//! Whole groups of managers over real TCP and mutual TLS (see [`lab`]).
+//! Tests of whole Raft groups over real TCP and mutual TLS (see [`lab`]).
 
 mod former;
 mod lab;
-mod patience;
+mod slow_members;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -100,7 +100,7 @@ async fn a_damaged_snapshot_keeps_the_manager_from_starting() {
     let error = host.start().await.unwrap_err().to_string();
     assert!(error.contains(file.to_str().unwrap()), "{error}");
 
-    // Nor is a missing one passed over.
+    // A missing snapshot is an error too.
     std::fs::remove_file(&file).unwrap();
     let error = host.start().await.unwrap_err().to_string();
     assert!(error.contains("missing"), "{error}");
@@ -128,7 +128,7 @@ async fn acknowledged_writes_survive_the_death_of_leaders() {
         for (number, result) in within("writing", writing).await.unwrap() {
             match result {
                 Ok(_) => drop(acknowledged.insert(format!("net{number}"))),
-                // Sent to the leader that died: nobody knows.
+                // The write went to the killed leader, so its outcome is unknown.
                 Err(ProposeError::Unknown(_)) => {}
                 Err(error) => panic!("write {number}: {error}"),
             }
@@ -192,20 +192,20 @@ async fn followers_forward_and_read_what_the_leader_has_committed() {
         ..transaction([])
     };
     follower.propose(largest).await.unwrap();
-    // Reachability is a matter of time alone, so there is nothing to wait on.
+    // Reachability changes with time and raises no event, so poll.
     let all_in = |members: &[Member]| members.iter().all(|one| one.voter && one.reachable);
     let reachable = async {
         while !all_in(&leader.members()) {
             tokio::task::yield_now().await;
         }
     };
-    within("hearing from all", reachable).await;
+    within("reaching all members", reachable).await;
     assert_eq!(leader.members().len(), 3);
     assert!(hosts.iter().all(|host| blobs(host.dir.path()) == 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_waits_for_a_leader_that_hangs() {
+async fn reads_and_writes_do_not_wait_for_a_hung_leader() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let at = leader(&hosts).await;
@@ -216,7 +216,8 @@ async fn nobody_waits_for_a_leader_that_hangs() {
     let mut waits = RaftClient::new(hosts[(at + 1) % 3].identity.channel(&addr).unwrap());
     waits.read_index(ReadIndexRequest {}).await.unwrap();
     hosts[at].cable.hang();
-    // All three ask the leader that they know; one is told only when the connection is found to be dead.
+    // All three requests go to the hung leader. The direct request fails only when keep-alive
+    // detects the dead connection, and the other two must finish before that.
     let (read, written) = (follower.read(), follower.propose(numbered(1)));
     tokio::select! {
         (read, written) = async { tokio::join!(read, written) } => {
@@ -230,7 +231,7 @@ async fn nobody_waits_for_a_leader_that_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_on_their_way_to_a_leader_that_dies_are_done_once() {
+async fn writes_in_flight_to_a_killed_leader_are_applied_once() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(3, |_| {}).await;
     let mut expected = BTreeSet::new();
@@ -246,7 +247,7 @@ async fn writes_on_their_way_to_a_leader_that_dies_are_done_once() {
             let (follower, acknowledged) = (follower.clone(), acknowledged.clone());
             writers.spawn(async move {
                 for number in numbers {
-                    // Done twice it would be refused the second time: the name is taken.
+                    // A write applied twice would be rejected, because the name is taken.
                     follower.propose(numbered(number)).await.unwrap();
                     acknowledged.send_modify(|count| *count += 1);
                 }
@@ -264,7 +265,7 @@ async fn writes_on_their_way_to_a_leader_that_dies_are_done_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_deposed_leader_could_not_commit_is_done_by_the_next() {
+async fn a_deposed_leader_retries_its_write_with_the_next_leader() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let at = leader(&hosts).await;
@@ -326,7 +327,7 @@ async fn a_newcomer_gets_a_snapshot_when_the_log_is_gone() {
     assert_eq!(networks(newcomer.node()).len(), 201);
     assert_eq!(snapshots(&newcomer), 1);
 
-    // Both keep it over a restart of all.
+    // The state survives a restart of both managers.
     newcomer.stop().await;
     hosts[0].kill();
     newcomer.start().await.unwrap();
@@ -343,10 +344,10 @@ fn heavy_entries(config: &mut RaftConfig) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_heavy_entries_leave_is_cut_off_behind_a_snapshot() {
+async fn large_entries_trigger_a_snapshot_and_a_purge() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(1, heavy_entries).await;
-    // Far fewer than the entries between two snapshots.
+    // Far fewer entries than the snapshot interval.
     for number in 0..40 {
         let heavy = Transaction {
             proposer: "x".repeat(100_000),
@@ -360,7 +361,7 @@ async fn what_heavy_entries_leave_is_cut_off_behind_a_snapshot() {
         }
     };
     within("a snapshot", written).await;
-    // Whoever comes now cannot be given the log from its beginning.
+    // The start of the log is purged, so a new member needs the snapshot.
     let mut newcomer = lab.host("n2", heavy_entries);
     hosts[0].enroll(&newcomer).await;
     newcomer.join(&hosts[0]).await;
@@ -390,7 +391,7 @@ async fn a_snapshot_is_due_after_many_changes() {
     within("a snapshot", written).await;
 }
 
-/// What the replica of `host` says of where the manager of `node` is.
+/// Waits until the replica of `host` shows `addr` as the manager address of `node`.
 async fn published(host: &Host, node: &str, addr: &str) {
     let published = async {
         let (mut state, mut watch) = host.node().store().watch();
@@ -423,7 +424,7 @@ async fn a_manager_with_a_new_address_is_known_by_it() {
         .unwrap();
     hosts[moving].node().propose(numbered(1)).await.unwrap();
 
-    // One that leads alone has nobody to ask.
+    // A single manager updates its address itself.
     let mut alone = lab.cluster(1, |_| {}).await.remove(0);
     alone.stop().await;
     alone.addr = lab.host("n9", |_| {}).addr;
@@ -432,29 +433,29 @@ async fn a_manager_with_a_new_address_is_known_by_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_know_whom_the_leader_hears() {
+async fn followers_get_reachability_from_the_leader() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
     let (follower, down) = ((lead + 1) % 3, (lead + 2) % 3);
-    let silent = hosts[down].node().raft_id();
+    let down_id = hosts[down].node().raft_id();
     hosts[down].kill();
     let follower = hosts[follower].node();
     let missed = async {
         loop {
-            let heard = follower.members_heard().await.unwrap();
-            assert_eq!(heard.len(), 3);
-            if heard
+            let members = follower.members_from_leader().await.unwrap();
+            assert_eq!(members.len(), 3);
+            if members
                 .iter()
-                .all(|one| one.reachable == (one.raft_id != silent))
+                .all(|one| one.reachable == (one.raft_id != down_id))
             {
                 return;
             }
         }
     };
-    within("missing the dead one", missed).await;
-    let by_leader = hosts[lead].node().members_heard().await.unwrap();
-    assert_eq!(follower.members_heard().await.unwrap(), by_leader);
+    within("detecting the killed member", missed).await;
+    let by_leader = hosts[lead].node().members_from_leader().await.unwrap();
+    assert_eq!(follower.members_from_leader().await.unwrap(), by_leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -471,12 +472,12 @@ async fn members_leave_only_while_quorum_stays() {
     hosts[down].kill();
     let leading = hosts[lead].node().clone();
     let unreachable = async {
-        // Reachability is a matter of time alone, so there is nothing to wait on.
+        // Reachability changes with time and raises no event, so poll.
         while leading.members().iter().all(|member| member.reachable) {
             tokio::task::yield_now().await;
         }
     };
-    within("missing the dead one", unreachable).await;
+    within("detecting the killed member", unreachable).await;
     let refused = leading
         .remove_member(other_id)
         .await
@@ -487,7 +488,7 @@ async fn members_leave_only_while_quorum_stays() {
     leading.remove_member(down_id).await.unwrap();
     leading.remove_member(down_id).await.unwrap();
 
-    // The leader takes itself out, as it is to be a worker: another leads then, alone.
+    // The demoted leader removes itself, and the remaining member becomes leader.
     let state = leading.read().await.unwrap();
     let mut demoted = Node::clone(state.node(&hosts[lead].id()).unwrap());
     demoted.spec.get_or_insert_default().desired_role = NodeRole::Worker.into();
@@ -511,7 +512,7 @@ async fn members_leave_only_while_quorum_stays() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_has_just_been_elected_can_take_the_dead_one_out() {
+async fn a_newly_elected_leader_can_remove_its_dead_predecessor() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
@@ -519,7 +520,7 @@ async fn a_leader_that_has_just_been_elected_can_take_the_dead_one_out() {
     hosts[lead].kill();
     let removal = |host: &Host| {
         let node = host.node().clone();
-        // From the first moment in which it leads: nobody has answered it then.
+        // Retry until the moment it becomes leader, before any member has responded to it.
         async move {
             loop {
                 match node.remove_member(dead).await {
@@ -536,22 +537,22 @@ async fn a_leader_that_has_just_been_elected_can_take_the_dead_one_out() {
             removed = removal(&hosts[two]) => removed,
         }
     };
-    within("removing the dead one", removed).await.unwrap();
+    within("removing the killed member", removed).await.unwrap();
 }
 
 async fn expelled(node: &RaftNode) {
     let mut expelled = node.expelled();
-    let reason = within("being told", expelled.wait_for(Option::is_some)).await;
+    let reason = within("learning of the removal", expelled.wait_for(Option::is_some)).await;
     drop(reason.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_taken_out_learns_it_and_comes_back_as_another() {
+async fn a_removed_member_detects_it_and_rejoins_with_a_new_raft_id() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
     let away = (lead + 1) % 3;
-    // One that runs, and one that was down meanwhile.
+    // Remove the member once while it is running and once while it is down.
     for down in [false, true] {
         let (id, raft_id) = (hosts[away].id(), hosts[away].node().raft_id());
         if down {
@@ -563,12 +564,12 @@ async fn a_member_that_was_taken_out_learns_it_and_comes_back_as_another() {
         }
         expelled(hosts[away].node()).await;
         assert!(hosts[away].node().joined().await.is_err());
-        // What its node does then, once it is to be a manager again.
+        // Wipe the directory, as the node does when it is promoted again.
         hosts[away].stop().await;
         hosts[away].dir = tempfile::tempdir().unwrap();
         let promoted = promote(hosts[lead].node(), &id).await;
         let (config, remotes) = (hosts[away].config(), vec![hosts[lead].addr.to_string()]);
-        // Not with the certificate from before: replicas that lag would not hear it as a leader.
+        // The old certificate is rejected: lagging replicas would not accept its holder as leader.
         let refused = RaftNode::join(config.clone(), remotes.clone()).await;
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("must be renewed"), "{refused}");
@@ -587,12 +588,12 @@ async fn a_member_that_was_taken_out_learns_it_and_comes_back_as_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_taken_out_and_is_wanted_under_its_raft_id_is_taken_in_again() {
+async fn a_removed_member_that_still_owns_its_raft_id_is_readmitted() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
     let away = hosts[(lead + 1) % 3].node();
-    // The demotion was taken back before the node had lost its role.
+    // Simulate a demotion that was reverted before the node lost its role.
     hosts[lead]
         .node()
         .remove_member(away.raft_id())
@@ -610,12 +611,12 @@ async fn a_member_that_was_taken_out_and_is_wanted_under_its_raft_id_is_taken_in
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_has_lost_its_quorum_tells_nobody_that_it_is_no_member() {
+async fn a_leader_without_a_quorum_reports_no_removal() {
     let lab = Lab::new();
     let mut hosts = lab.cluster(2, |_| {}).await;
     let lead = leader(&hosts).await;
     hosts[1 - lead].kill();
-    // A raft ID that another leader may have given meanwhile.
+    // Use a Raft ID that another leader could have allocated in the meantime.
     let peer = Identity::new(material(
         &lab.root,
         &hosts[1 - lead].id(),
@@ -641,7 +642,7 @@ async fn a_leader_that_has_lost_its_quorum_tells_nobody_that_it_is_no_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_taken_out_answers_for_its_write_when_it_learns_it() {
+async fn a_removed_member_reports_its_pending_write_as_unknown() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let former = leader(&hosts).await;
@@ -663,9 +664,9 @@ async fn a_member_that_was_taken_out_answers_for_its_write_when_it_learns_it() {
     demote(leading, &hosts[former].id(), away.raft_id()).await;
     assert!(away.expelled().borrow().is_none());
     hosts[former].cable.plug_in();
-    let answer = within("answering", writing).await.unwrap();
-    match answer {
-        Err(ProposeError::Unknown(reason)) => assert!(reason.contains("taken out"), "{reason}"),
+    let response = within("answering", writing).await.unwrap();
+    match response {
+        Err(ProposeError::Unknown(reason)) => assert!(reason.contains("removed from"), "{reason}"),
         other => panic!("{other:?}"),
     }
     let late = away.propose(numbered(2)).await;
@@ -673,7 +674,7 @@ async fn a_member_that_was_taken_out_answers_for_its_write_when_it_learns_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_leader_refuses_for_who_sends_it_is_certainly_not_done() {
+async fn an_unauthorized_write_is_reported_as_denied() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
@@ -717,11 +718,11 @@ async fn a_planned_stop_hands_leadership_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_managers_are_answered_and_only_by_the_member_that_is_meant() {
+async fn raft_messages_must_come_from_a_manager_and_name_the_receiver() {
     let lab = Lab::new();
     let hosts = lab.cluster(1, |_| {}).await;
     let addr = hosts[0].addr.to_string();
-    // Certificates that no replica can judge yet.
+    // These certificates are newer than the replica's state, so it cannot treat them as revoked.
     const NEWEST: u64 = 1_000_000;
     let worker = Identity::new(material(&lab.root, "w1", NodeRole::Worker, NEWEST)).unwrap();
     let mut client = RaftClient::new(worker.channel(&addr).unwrap());

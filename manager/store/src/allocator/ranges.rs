@@ -1,17 +1,17 @@
-//! The free numbers of a range, as a map of gaps.
+//! A set of free numbers, stored as ranges.
 
 use imbl::OrdMap;
 
-/// A set of free numbers (addresses of either family, or VNIs), kept as maximal runs: a /16 that is filled in order
-/// is one entry, and cloning is O(1) whatever it holds.
+/// A set of free numbers (addresses of either family, or VNIs), kept as maximal runs: a /16 that is
+/// filled in order is one entry, and cloning is O(1) whatever it holds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FreeRanges {
-    /// First of a run → last of it. Runs neither touch nor overlap.
+    /// First number of each run → its last number. Runs are disjoint and never adjacent.
     runs: OrdMap<u128, u128>,
 }
 
 impl FreeRanges {
-    /// All of `first..=last`; nothing when `first > last`.
+    /// Creates the set `first..=last`, which is empty if `first > last`.
     pub(crate) fn new(first: u128, last: u128) -> Self {
         let runs = match first <= last {
             true => OrdMap::unit(first, last),
@@ -20,19 +20,19 @@ impl FreeRanges {
         Self { runs }
     }
 
-    /// How many are free.
+    /// Returns the count of free numbers.
     pub(crate) fn count(&self) -> u128 {
         let runs = self.runs.iter().map(|(first, last)| last - first);
         runs.fold(0, |sum, more| sum.saturating_add(more).saturating_add(1))
     }
 
-    /// The run that `number` is in.
+    /// Returns the run that contains `number`.
     fn run_of(&self, number: u128) -> Option<(u128, u128)> {
         let (&first, &last) = self.runs.get_prev(&number)?;
         (number <= last).then_some((first, last))
     }
 
-    /// Takes this number; false when it is not free.
+    /// Allocates `number`. Returns false if it is not free.
     pub(crate) fn take(&mut self, number: u128) -> bool {
         let Some((first, last)) = self.run_of(number) else {
             return false;
@@ -47,7 +47,7 @@ impl FreeRanges {
         true
     }
 
-    /// Takes the first free number from `start` on, or else the lowest.
+    /// Allocates the first free number at or after `start`, wrapping around to the lowest.
     pub(crate) fn take_from(&mut self, start: u128) -> Option<u128> {
         let number = match self.run_of(start) {
             Some(_) => start,
@@ -59,8 +59,8 @@ impl FreeRanges {
         self.take(number).then_some(number)
     }
 
-    /// Gives a number back; false when it is free already.
-    pub(crate) fn give(&mut self, number: u128) -> bool {
+    /// Releases a number. Returns false if it is already free.
+    pub(crate) fn release(&mut self, number: u128) -> bool {
         if self.run_of(number).is_some() {
             return false;
         }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_that_was_given_back_is_the_last_to_be_taken_again() {
+    fn a_released_number_is_reused_last() {
         let mut free = FreeRanges::new(10, 13);
         let mut next = 10;
         let mut take = |free: &mut FreeRanges| {
@@ -100,7 +100,7 @@ mod tests {
         };
         assert_eq!(take(&mut free), Some(10));
         assert_eq!(take(&mut free), Some(11));
-        assert!(free.give(10));
+        assert!(free.release(10));
         assert_eq!(take(&mut free), Some(12));
         assert_eq!(take(&mut free), Some(13));
         assert_eq!(take(&mut free), Some(10));
@@ -111,14 +111,14 @@ mod tests {
     enum Step {
         Take(u128),
         TakeFrom(u128),
-        Give(u128),
+        Release(u128),
     }
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
             (0..40u128).prop_map(Step::Take),
             (0..40u128).prop_map(Step::TakeFrom),
-            (5..35u128).prop_map(Step::Give),
+            (5..35u128).prop_map(Step::Release),
         ]
     }
 
@@ -135,7 +135,7 @@ mod tests {
                         prop_assert_eq!(free.take_from(start), expected);
                         expected.map(|number| plain.remove(&number));
                     }
-                    Step::Give(number) => prop_assert_eq!(free.give(number), plain.insert(number)),
+                    Step::Release(number) => prop_assert_eq!(free.release(number), plain.insert(number)),
                 }
                 let runs = free.runs.iter().flat_map(|(&first, &last)| first..=last);
                 prop_assert!(runs.eq(plain.iter().copied()));

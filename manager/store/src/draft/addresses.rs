@@ -1,4 +1,4 @@
-//! Who gets an address when there is one, and who waits.
+//! Allocates addresses to tasks and services, and queues them when a network is exhausted.
 
 use prost_types::Timestamp;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
@@ -15,15 +15,15 @@ use swarm_proto::{NetworkId, ServiceId, TaskId};
 use super::Draft;
 use crate::allocator::{Exhausted, Slot, Waiter};
 use crate::kinds::ingress_of;
-use crate::rejection::refuse;
+use crate::rejection::reject;
 
 impl Draft {
-    pub(crate) fn give_back(&mut self, network: &str, address: &str) {
-        self.state.ipam.give_address(network, address);
+    pub(crate) fn release_address(&mut self, network: &str, address: &str) {
+        self.state.ipam.release_address(network, address);
         self.freed.insert(network.to_owned());
     }
 
-    /// A place on a network, without addresses yet.
+    /// Returns a network attachment without addresses.
     pub(crate) fn attachment(&self, network: &str) -> NetworkAttachment {
         NetworkAttachment {
             network_id: network.to_owned(),
@@ -35,16 +35,17 @@ impl Draft {
         }
     }
 
-    /// An address of each family that the network has: the slot's own, the one that is asked for, or any.
+    /// Allocates an address in each of the network's families: the slot's static address, the
+    /// requested address, or any free address.
     fn take_addresses(
         &mut self,
         wanted: &NetworkAttachmentConfig,
         slot: Slot<&str>,
-        late: bool,
+        has_waited: bool,
     ) -> Result<Vec<String>, Exhausted> {
         let (ipam, network) = (&mut self.state.ipam, wanted.target.as_str());
         let taken = ipam.families(network).iter().map(|&ipv6| {
-            let asked = if ipv6 {
+            let requested = if ipv6 {
                 &wanted.address6
             } else {
                 &wanted.address
@@ -53,33 +54,33 @@ impl Draft {
                 Some(own) => ipam
                     .hold(network, own, slot)
                     .ok_or_else(|| Exhausted(network.into())),
-                None if asked.is_empty() => ipam.take_address(network, ipv6, late),
-                None => ipam.take_exactly(network, asked),
+                None if requested.is_empty() => ipam.take_address(network, ipv6, has_waited),
+                None => ipam.take_exactly(network, requested),
             }
         });
         taken.collect()
     }
 
-    /// Makes a service hold the addresses of its slots, instead of those that it held before.
+    /// Releases the static slot addresses of `old` and reserves those of `new`.
     pub(crate) fn hold_slot_addresses(
         &mut self,
         old: Option<&Service>,
         new: Option<&Service>,
     ) -> Result<(), Rejection> {
         for (network, address, _) in old.into_iter().flat_map(slot_addresses) {
-            self.give_back(network, address);
+            self.release_address(network, address);
         }
         for (network, address, slot) in new.into_iter().flat_map(slot_addresses) {
             if self.state.ipam.hold(network, address, slot).is_none() {
-                return Err(self.not_to_be_had(network, address));
+                return Err(self.address_unavailable(network, address));
             }
         }
         Ok(())
     }
 
-    /// Gives the task an address on each of its networks and makes it PENDING,
-    /// or changes nothing.
-    pub(crate) fn allocate_task(&mut self, task: &mut Task, late: bool) -> Result<(), Exhausted> {
+    /// Allocates an address on each of the task's networks and makes the task PENDING. Changes
+    /// nothing on error.
+    pub(crate) fn allocate_task(&mut self, task: &mut Task, has_waited: bool) -> Result<(), Exhausted> {
         let mut attachments = Vec::new();
         let wanted = task.spec.as_ref().map_or(&[][..], |spec| &spec.networks);
         let service = self.state.service(&task.service_id);
@@ -90,7 +91,7 @@ impl Draft {
         });
         let before = (!wanted.is_empty() || ingress.is_some()).then(|| self.state.ipam.clone());
         for (at, network) in wanted.iter().chain(&ingress).enumerate() {
-            match self.take_addresses(network, (&task.service_id, task.slot), late) {
+            match self.take_addresses(network, (&task.service_id, task.slot), has_waited) {
                 Ok(addresses) => attachments.push(NetworkAttachment {
                     addresses,
                     aliases: network.aliases.clone(),
@@ -108,7 +109,7 @@ impl Draft {
         task.networks = attachments;
         let status = task.status.get_or_insert_default();
         if status.state() == TaskState::New {
-            // It may wait for its time, too.
+            // Keep the reason if the task also waits for a restart delay or for another service.
             let reason = status.reason.take();
             let kept = [RESTART_DELAYED, WAITS_FOR_SERVICE];
             let reason = reason.filter(|reason| kept.contains(&reason.code.as_str()));
@@ -126,7 +127,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Refuses an address of choice that is not to be had: nobody waits for it.
+    /// Rejects a task that requests an unavailable address. Such a task is not queued.
     pub(crate) fn check_wanted_addresses(&self, task: &Task) -> Result<(), Rejection> {
         let networks = task.spec.iter().flat_map(|spec| &spec.networks);
         for wanted in networks {
@@ -134,31 +135,31 @@ impl Draft {
                 if !address.is_empty()
                     && self.state.ipam.is_free(&wanted.target, address) != Some(true)
                 {
-                    return Err(self.not_to_be_had(&wanted.target, address));
+                    return Err(self.address_unavailable(&wanted.target, address));
                 }
             }
         }
         Ok(())
     }
 
-    fn not_to_be_had(&self, network: &str, address: &str) -> Rejection {
+    fn address_unavailable(&self, network: &str, address: &str) -> Rejection {
         let name = self
             .state
             .network(network)
             .map_or(network, |network| network.name());
         match self.state.ipam.is_free(network, address) {
-            Some(_) => refuse(
+            Some(_) => reject(
                 Code::InUse,
                 format!("address {address} of network {name} is in use"),
             ),
-            None => refuse(
+            None => reject(
                 Code::Invalid,
                 format!("address {address} is in no subnet of network {name}"),
             ),
         }
     }
 
-    /// The task stays NEW and says why.
+    /// Queues the task for an address. It stays NEW, with the reason in its status.
     pub(crate) fn keep_waiting(&mut self, task: &mut Task, network: NetworkId) {
         let since = task
             .status
@@ -172,9 +173,9 @@ impl Draft {
         self.state.ipam.wait(waiter, network);
     }
 
-    /// Makes the service's virtual addresses fit its networks: those it still
-    /// needs stay as they are. What cannot be had now is waited for.
-    pub(crate) fn allocate_vips(&mut self, service: &mut Service, late: bool) {
+    /// Allocates and releases virtual IPs to match the service's networks, keeping those that are
+    /// still needed. Queues the service if a network is exhausted.
+    pub(crate) fn allocate_vips(&mut self, service: &mut Service, has_waited: bool) {
         let is_overlay = |id: &&str| {
             self.state
                 .network(id)
@@ -193,7 +194,7 @@ impl Draft {
             .into_iter()
             .partition(|vip| networks.contains(&vip.network_id));
         for vip in obsolete {
-            self.give_back(&vip.network_id, &vip.addr);
+            self.release_address(&vip.network_id, &vip.addr);
         }
         let mut missing = None;
         for network in networks {
@@ -204,7 +205,7 @@ impl Draft {
                     endpoint.virtual_ips.push(vip.clone());
                     continue;
                 }
-                match self.state.ipam.take_address(&network, ipv6, late) {
+                match self.state.ipam.take_address(&network, ipv6, has_waited) {
                     Ok(addr) => endpoint.virtual_ips.push(VirtualIp {
                         network_id: network.clone(),
                         addr,
@@ -228,11 +229,10 @@ impl Draft {
         }
     }
 
-    /// Gives the addresses that this transaction has freed to those who wait
-    /// for them, in the order of their turns.
+    /// Assigns the addresses freed by this transaction to the waiters, in queue order.
     pub(crate) fn serve_waiters(&mut self) {
         while let Some(network) = self.freed.pop_first() {
-            if self.forget_network_if_over(&network) {
+            if self.delete_network_if_unused(&network) {
                 continue;
             }
             while let Some(waiter) = self.state.ipam.first_waiting(&network).cloned() {
@@ -247,7 +247,7 @@ impl Draft {
         }
     }
 
-    /// Tries again. Returns the network that still has no address for it.
+    /// Retries a task's allocation. Returns the network that is still exhausted, if any.
     fn serve_task(&mut self, id: &TaskId) -> Option<NetworkId> {
         let Some(old) = self.state.task(id).cloned() else {
             let waiter = Waiter::Task(id.clone());
@@ -304,21 +304,21 @@ impl Draft {
     }
 }
 
-/// Nobody has given it addresses yet, and it may still run.
+/// Returns whether the task has no addresses yet and may still run.
 pub(crate) fn wants_addresses(task: &Task) -> bool {
     task.networks.is_empty()
         && !is_terminal(task.state())
         && task.desired_state <= TaskState::Running as i32
 }
 
-/// IDs of the networks that the service's tasks are to be on.
+/// Returns the IDs of the networks in the service's task spec.
 pub(crate) fn networks_of_service(service: &Service) -> impl Iterator<Item = &str> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let networks = task.into_iter().flat_map(|task| task.networks.iter());
     networks.map(|network| network.target.as_str())
 }
 
-/// The addresses that a service's slots have for themselves: network, address, slot.
+/// Returns the static addresses of a service's slots as (network, address, slot).
 pub(crate) fn slot_addresses(service: &Service) -> impl Iterator<Item = (&str, &str, Slot<&str>)> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     task.into_iter()

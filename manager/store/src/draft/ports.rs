@@ -1,7 +1,8 @@
-//! Who is published on which port, and who has a place on the ingress network because of that.
+//! Allocates published ports, and attaches nodes and tasks to the ingress network.
 //!
-//! A port leads to one service in the whole cluster. Every node, and every task of a published service, has an address
-//! on the ingress network: over it nodes pass on what arrives at their ports.
+//! A published port belongs to one service in the whole cluster. Every node and every task of a
+//! published service has an address on the ingress network, over which nodes forward the traffic
+//! that arrives at published ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,17 +19,17 @@ use swarm_proto::{ServiceId, Shared};
 
 use super::Draft;
 use crate::kinds::ingress_of;
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
-/// By protocol and port.
+/// The holders of each published port, keyed by protocol and port number.
 pub(crate) type Ports = OrdMap<(i32, u32), OrdSet<Holder>>;
 
 /// A service that is published on a port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Holder {
     service: ServiceId,
-    /// Only on the nodes of its tasks: the scheduler keeps such services apart.
+    /// Host mode: published only on the nodes of its tasks. The scheduler prevents conflicts there.
     host: bool,
     address: String,
 }
@@ -42,39 +43,39 @@ impl Holder {
         }
     }
 
-    /// Both cannot have the same port.
-    fn excludes(&self, other: &Self) -> bool {
+    /// Returns whether the two holders conflict on the same port.
+    fn conflicts_with(&self, other: &Self) -> bool {
         let addresses = (
             self.address.parse::<IpAddr>(),
             other.address.parse::<IpAddr>(),
         );
-        // What a node's label says is not known here.
+        // An address that comes from a node label cannot be resolved here, so assume a conflict.
         let apart = matches!(addresses, (Ok(one), Ok(two)) if one != two);
         self.service != other.service && !(self.host && other.host) && !apart
     }
 }
 
 impl State {
-    /// Whether a port of any service is open on all nodes.
+    /// Returns whether any service publishes an ingress port.
     #[must_use]
     pub fn publishes(&self) -> bool {
         let network = self.ingress.as_deref();
         network.is_some_and(|network| self.services_by_network.contains_key(network))
     }
 
-    /// ID of the network that leads from published ports to tasks.
+    /// Returns the ID of the ingress network.
     #[must_use]
     pub fn ingress_network(&self) -> Option<&str> {
         self.ingress.as_deref()
     }
 
-    /// Notes the ports of a service, or forgets them.
-    pub(crate) fn index_ports(&mut self, service: &Service, there: bool) {
+    /// Adds a service's ports to the port index if `is_present`, and removes them otherwise.
+    pub(crate) fn index_ports(&mut self, service: &Service, is_present: bool) {
         for port in published(service).filter(|port| port.published_port != 0) {
             let key = (port.protocol, port.published_port);
             let holder = Holder::of(&service.id, port);
             let holders = self.ports.entry(key).or_default();
-            match there {
+            match is_present {
                 true => drop(holders.insert(holder)),
                 false => drop(holders.remove(&holder)),
             }
@@ -84,15 +85,15 @@ impl State {
         }
     }
 
-    fn holder_in_the_way(&self, wanted: &Holder, key: (i32, u32)) -> Option<&Holder> {
+    fn conflicting_holder(&self, wanted: &Holder, key: (i32, u32)) -> Option<&Holder> {
         let mut holders = self.ports.get(&key).into_iter().flatten();
-        holders.find(|holder| holder.excludes(wanted))
+        holders.find(|holder| holder.conflicts_with(wanted))
     }
 }
 
 impl Draft {
-    /// Gives a service the ports that its spec asks for, and chooses those that it leaves open. `old` is the service as
-    /// it was: what was chosen then stays.
+    /// Validates the service's published ports and allocates those that its spec leaves
+    /// unspecified. Ports allocated for `old`, the previous version of the service, are kept.
     pub(crate) fn publish(
         &self,
         service: &mut Service,
@@ -107,25 +108,25 @@ impl Draft {
             return self.check_ports(&id, &endpoint.ports);
         }
         let network = self.state.ingress.as_ref().ok_or_else(|| {
-            let message = "there is no ingress network: swarm network create --ingress ingress";
-            refuse(Code::Invalid, message)
+            let message = "there is no ingress network: create one with `swarm network create --ingress ingress`";
+            reject(Code::Invalid, message)
         })?;
         endpoint.ingress_network = network.to_string();
         self.check_ports(&id, &endpoint.ports)?;
         let mut own: BTreeSet<(i32, u32)> = (endpoint.ports.iter())
             .map(|port| (port.protocol, port.published_port))
             .collect();
-        let mut programs = None;
+        let mut host_ports = None;
         let open = endpoint.ports.iter_mut();
         for port in open.filter(|port| is_ingress(port) && port.published_port == 0) {
             let free = |number: u32| {
                 let key = (port.protocol, number);
                 let wanted = Holder::of(&id, port);
-                !own.contains(&key) && self.state.holder_in_the_way(&wanted, key).is_none()
+                !own.contains(&key) && self.state.conflicting_holder(&wanted, key).is_none()
             };
             let before = old.and_then(|old| chosen_before(old, port));
             let number = before.filter(|number| free(*number)).or_else(|| {
-                let taken = programs.get_or_insert_with(|| taken_by_programs(&self.state));
+                let taken = host_ports.get_or_insert_with(|| ports_used_on_hosts(&self.state));
                 let mut numbers = PUBLISHED_FIRST..=PUBLISHED_LAST;
                 numbers.find(|number| free(*number) && !taken.contains(&(port.protocol, *number)))
             });
@@ -133,7 +134,7 @@ impl Draft {
                 let message = format!(
                     "no port from {PUBLISHED_FIRST} to {PUBLISHED_LAST} is left: publish on another one"
                 );
-                refuse(Code::PoolExhausted, message)
+                reject(Code::PoolExhausted, message)
             })?;
             own.insert((port.protocol, port.published_port));
         }
@@ -143,7 +144,7 @@ impl Draft {
     fn check_ports(&self, id: &str, ports: &[PortConfig]) -> Result<(), Rejection> {
         for port in ports.iter().filter(|port| port.published_port != 0) {
             let key = (port.protocol, port.published_port);
-            if let Some(holder) = self.state.holder_in_the_way(&Holder::of(id, port), key) {
+            if let Some(holder) = self.state.conflicting_holder(&Holder::of(id, port), key) {
                 let name = (self.state.service(&holder.service)).map_or("", |other| other.name());
                 let kind = match holder.host {
                     true => "a host-published",
@@ -153,14 +154,14 @@ impl Draft {
                     "port '{}' is already in use by service '{name}' ({}) as {kind} port",
                     port.published_port, holder.service
                 );
-                return Err(refuse(Code::PortTaken, message));
+                return Err(reject(Code::PortTaken, message));
             }
         }
         Ok(())
     }
 
-    /// After a service has been written: whoever its ports need gets a place on the ingress network, and its tasks get its
-    /// new ports, unless they are to be replaced.
+    /// Runs after a service is written. Attaches nodes and tasks to the ingress network as its
+    /// ports require, and updates the ports of the tasks that will not be replaced.
     pub(crate) fn connect(&mut self, id: &str, old: Option<&Service>) {
         let Some(service) = self.state.service(id).cloned() else {
             return;
@@ -172,17 +173,17 @@ impl Draft {
         let without = self.state.nodes().filter(|node| node.ingress.is_none());
         for node in without.cloned().collect::<Vec<_>>() {
             let mut new = Node::clone(&node);
-            if self.give_place(&mut new) {
+            if self.attach_to_ingress(&mut new) {
                 new.meta = self.updated_meta(&node.meta);
                 self.put(new);
             }
         }
         let now: Vec<PortConfig> = published(&service).cloned().collect();
-        let asked = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
+        let requested = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         // Most tasks share one spec.
         let mut compared: Option<(Shared<TaskSpec>, bool)> = None;
         let mut stays = |task: &Task| {
-            let (Some(old), Some(new)) = (&task.spec, asked) else {
+            let (Some(old), Some(new)) = (&task.spec, requested) else {
                 return false;
             };
             match &compared {
@@ -199,13 +200,13 @@ impl Draft {
             if let Some(endpoint) = &mut new.endpoint
                 && !is_terminal(task.state())
                 && same_host_ports(&endpoint.ports, &now)
-                && knows_places(&self.state, &task)
+                && node_supports_ingress(&self.state, &task)
                 && stays(&task)
             {
                 endpoint.ports.clone_from(&now);
             }
-            if ingress_of(&service).is_some() && needs_place(&self.state, &task) {
-                new.networks.extend(self.take_place());
+            if ingress_of(&service).is_some() && needs_ingress_attachment(&self.state, &task) {
+                new.networks.extend(self.new_ingress_attachment());
             }
             if new != *task {
                 new.meta = self.updated_meta(&task.meta);
@@ -214,17 +215,17 @@ impl Draft {
         }
     }
 
-    /// Gives a node its place, if ports are published and it has none. A node without one, because there is no address
-    /// left, answers at no published port.
-    pub(crate) fn give_place(&mut self, node: &mut Node) -> bool {
+    /// Attaches a node to the ingress network if ports are published, and returns whether it did.
+    /// If the network is exhausted, the node stays unattached and serves no ingress ports.
+    pub(crate) fn attach_to_ingress(&mut self, node: &mut Node) -> bool {
         if node.ingress.is_none() && self.state.publishes() {
-            node.ingress = self.take_place();
+            node.ingress = self.new_ingress_attachment();
             return node.ingress.is_some();
         }
         false
     }
 
-    fn take_place(&mut self) -> Option<NetworkAttachment> {
+    fn new_ingress_attachment(&mut self) -> Option<NetworkAttachment> {
         let network = self.state.ingress.clone()?;
         let address = self.state.ipam.take_address(&network, false, false).ok()?;
         Some(NetworkAttachment {
@@ -244,32 +245,33 @@ fn is_ingress(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Ingress
 }
 
-/// The number that was chosen for a port which the spec left open.
+/// Returns the number previously allocated for a port that the spec left unspecified.
 fn chosen_before(old: &Service, port: &PortConfig) -> Option<u32> {
     let endpoint = old.endpoint.as_ref()?;
-    let asked = endpoint.spec.as_ref()?.ports.iter();
-    let mut both = asked.zip(&endpoint.ports);
-    let found = both.find(|(asked, _)| *asked == port);
+    let requested = endpoint.spec.as_ref()?.ports.iter();
+    let mut both = requested.zip(&endpoint.ports);
+    let found = both.find(|(requested, _)| *requested == port);
     found.map(|(_, given)| given.published_port)
 }
 
-fn taken_by_programs(state: &State) -> BTreeSet<(i32, u32)> {
+fn ports_used_on_hosts(state: &State) -> BTreeSet<(i32, u32)> {
     let described = state.nodes().filter_map(|node| node.description.as_ref());
     let taken = described.flat_map(|description| &description.taken_ports);
     taken.map(|taken| (taken.protocol, taken.port)).collect()
 }
 
-/// A task that was there before its service was published, on a node that can give it a place while it runs.
-fn needs_place(state: &State, task: &Task) -> bool {
+/// Returns whether a task that predates the publishing of its service still needs an ingress
+/// attachment, and its node can add one while it runs.
+fn needs_ingress_attachment(state: &State, task: &Task) -> bool {
     !is_terminal(task.state())
         && task.state() != TaskState::New
         && task.desired_state <= TaskState::Running as i32
         && !task.networks.iter().any(|network| network.ingress)
-        && knows_places(state, task)
+        && node_supports_ingress(state, task)
 }
 
-/// The task has no node yet, or one that can do what every node publishes.
-fn knows_places(state: &State, task: &Task) -> bool {
+/// Returns whether the task is unassigned or its node supports ingress ports (feature level 2).
+fn node_supports_ingress(state: &State, task: &Task) -> bool {
     let node = state.node(&task.node_id);
     let description = node.and_then(|node| node.description.as_ref());
     task.node_id.is_empty() || description.is_some_and(|known| known.feature_level >= 2)

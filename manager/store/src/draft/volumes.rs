@@ -7,8 +7,8 @@ use swarm_proto::v1::UsageReport;
 use super::Draft;
 
 impl Draft {
-    /// Replaces the node's list. Like its usage, that makes no new version of the node and no event.
-    pub(crate) fn note_restricted_volumes(&mut self, report: &UsageReport) {
+    /// Replaces the node's list. As with usage, this creates no new node version and no event.
+    pub(crate) fn record_restricted_volumes(&mut self, report: &UsageReport) {
         if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
             let known = &mut Arc::make_mut(node).restricted_volumes;
             known.clone_from(&report.restricted_volumes);

@@ -1,4 +1,4 @@
-//! The cluster itself, and its raft IDs.
+//! Store logic for the cluster object and the allocation of Raft IDs.
 
 use std::sync::Arc;
 
@@ -7,14 +7,14 @@ use swarm_proto::v1::{AllocateRaftId, Cluster, ManagerStatus, Node, Rejection};
 
 use crate::allocator::address_pools;
 use crate::draft::{Draft, Kind};
-use crate::rejection::{check_id, not_found, refuse};
+use crate::rejection::{check_id, not_found, reject};
 use crate::state::State;
 
 impl Kind for Cluster {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
         if let Some(cluster) = draft.state.cluster() {
             let message = format!("the cluster {} already exists", cluster.id);
-            return Err(refuse(Code::AlreadyExists, message));
+            return Err(reject(Code::AlreadyExists, message));
         }
         check_id("cluster", &self.id)?;
         address_pools(Some(&self))?;
@@ -24,7 +24,7 @@ impl Kind for Cluster {
     }
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         self.meta = draft.updated_meta(&old.meta);
         self.next_raft_id = old.next_raft_id;
         address_pools(Some(&self))?;
@@ -33,20 +33,20 @@ impl Kind for Cluster {
     }
 
     fn remove(_: &mut Draft, _: &str, _: u64) -> Result<(), Rejection> {
-        Err(refuse(Code::Invalid, "the cluster cannot be removed"))
+        Err(reject(Code::Invalid, "the cluster cannot be removed"))
     }
 
-    fn follow(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
+    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         false
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         if state.cluster().is_some() {
-            return Err("two clusters are in it".to_owned());
+            return Err("it contains two cluster objects".to_owned());
         }
-        state.put_back(self)
+        state.insert_restored(self)
     }
 
     fn named(state: &State, name: &str) -> Vec<String> {
@@ -59,7 +59,7 @@ impl Kind for Cluster {
 }
 
 impl State {
-    /// The cluster object; `None` before the first transaction of `swarm init`.
+    /// Returns the cluster object; `None` before the first transaction of `swarm init`.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.objects.clusters.get_min().map(|(_, cluster)| cluster)
@@ -69,7 +69,7 @@ impl State {
 impl Draft {
     pub(crate) fn allocate_raft_id(&mut self, wanted: &AllocateRaftId) -> Result<(), Rejection> {
         let cluster = self.state.cluster().cloned();
-        let cluster = cluster.ok_or_else(|| refuse(Code::NotFound, "there is no cluster yet"))?;
+        let cluster = cluster.ok_or_else(|| reject(Code::NotFound, "there is no cluster yet"))?;
         let node = self.state.node(&wanted.node_id).cloned();
         let node = node.ok_or_else(|| not_found("node", &wanted.node_id))?;
         let raft_id = cluster.next_raft_id.max(1);

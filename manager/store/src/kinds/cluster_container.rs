@@ -1,4 +1,5 @@
-//! Containers that were made for the whole cluster: where each is, and its name.
+//! Store logic for cluster containers: standalone containers with a cluster-wide unique name and a
+//! fixed node.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use swarm_proto::v1::{ClusterContainer, ObjectKind, Rejection};
 
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
-use crate::rejection::{not_found, refuse};
+use crate::rejection::{not_found, reject};
 use crate::state::State;
 
 impl Kind for ClusterContainer {
@@ -23,11 +24,11 @@ impl Kind for ClusterContainer {
     }
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         check_name(&self, draft)?;
         if old.node_id != self.node_id {
             let message = format!("container {} cannot move to another node", old.name);
-            return Err(refuse(Code::Invalid, message));
+            return Err(reject(Code::Invalid, message));
         }
         self.meta = draft.updated_meta(&old.meta);
         draft.put(self);
@@ -35,39 +36,39 @@ impl Kind for ClusterContainer {
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.known::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.forget::<Self>(id);
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
         Ok(())
     }
 
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         let kind = ObjectKind::ClusterContainer;
         if let Some(old) = old {
-            draft.state.forget_name(kind, &old.name);
+            draft.state.unindex_name(kind, &old.name);
         }
         if let Some(new) = new {
-            draft.state.note_name(kind, &new.name, &new.id);
+            draft.state.index_name(kind, &new.name, &new.id);
         }
     }
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         true
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.note_name(ObjectKind::ClusterContainer, &self.name, &self.id);
-        state.put_back(self)
+        state.index_name(ObjectKind::ClusterContainer, &self.name, &self.id);
+        state.insert_restored(self)
     }
 }
 
 impl State {
-    /// A container of the whole cluster by its full ID.
+    /// Returns a cluster container by its full ID.
     #[must_use]
     pub fn cluster_container(&self, id: &str) -> Option<&Arc<ClusterContainer>> {
         self.objects.containers.get(id)
     }
 
-    /// The containers of the whole cluster whose IDs come after `id`, by ID.
+    /// Returns the cluster containers whose IDs sort after `id`, in ID order.
     pub fn cluster_containers_after(
         &self,
         id: &str,
@@ -77,27 +78,27 @@ impl State {
 }
 
 impl Draft {
-    /// The containers of a node that is gone are gone with it.
-    pub(crate) fn forget_containers_of(&mut self, node: &str) {
+    /// Removes the cluster containers of a removed node.
+    pub(crate) fn delete_containers_of(&mut self, node: &str) {
         let all = self.state.cluster_containers_after("");
         let gone = all.filter(|container| container.node_id == node);
         for id in gone
             .map(|container| container.id.clone())
             .collect::<Vec<_>>()
         {
-            self.forget::<ClusterContainer>(&id);
+            self.delete::<ClusterContainer>(&id);
         }
     }
 }
 
 fn check_name(new: &ClusterContainer, draft: &Draft) -> Result<(), Rejection> {
     if new.name.is_empty() {
-        return Err(refuse(Code::Invalid, "the container has no name"));
+        return Err(reject(Code::Invalid, "the container has no name"));
     }
     match draft.state.id_of(ObjectKind::ClusterContainer, &new.name) {
         Some(other) if other != new.id => {
             let message = format!("container with name {} already exists", new.name);
-            Err(refuse(Code::NameTaken, message))
+            Err(reject(Code::NameTaken, message))
         }
         _ => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Secrets and configs: names and data, and who uses them.
+//! Store logic for secrets and configs, and their references from services.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use swarm_proto::v1::{
 
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
-use crate::rejection::{not_found, refuse};
+use crate::rejection::{not_found, reject};
 use crate::state::State;
 
 macro_rules! files {
@@ -21,11 +21,11 @@ macro_rules! files {
                 let kind = ObjectKind::$Kind;
                 if self.name().is_empty() {
                     let message = format!("the {} has no name", kind.word());
-                    return Err(refuse(Code::Invalid, message));
+                    return Err(reject(Code::Invalid, message));
                 }
                 if draft.state.id_of(kind, self.name()).is_some() {
                     let message = format!("{} {} already exists", kind.word(), self.name());
-                    return Err(refuse(Code::NameTaken, message));
+                    return Err(reject(Code::NameTaken, message));
                 }
                 self.meta = draft.created_meta();
                 draft.put(self);
@@ -33,10 +33,10 @@ macro_rules! files {
             }
 
             fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-                let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+                let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
                 if self.name() != old.name() {
                     let message = format!("a {} cannot be renamed", ObjectKind::$Kind.word());
-                    return Err(refuse(Code::Invalid, message));
+                    return Err(reject(Code::Invalid, message));
                 }
                 self.meta = draft.updated_meta(&old.meta);
                 draft.put(self);
@@ -44,7 +44,7 @@ macro_rules! files {
             }
 
             fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-                let old = draft.known::<Self>(id, (expected != 0).then_some(expected))?;
+                let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
                 let kind = ObjectKind::$Kind;
                 let users: Vec<&str> = (draft.state.services())
                     .filter(|service| uses(service.spec.as_ref(), kind, id))
@@ -58,40 +58,40 @@ macro_rules! files {
                         old.name(),
                         users.join(", ")
                     );
-                    return Err(refuse(Code::InUse, message));
+                    return Err(reject(Code::InUse, message));
                 }
-                draft.forget::<Self>(id);
+                draft.delete::<Self>(id);
                 Ok(())
             }
 
-            fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+            fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
                 let kind = ObjectKind::$Kind;
                 if let Some(old) = old {
-                    draft.state.forget_name(kind, old.name());
+                    draft.state.unindex_name(kind, old.name());
                 }
                 if let Some(new) = new {
-                    draft.state.note_name(kind, new.name(), &new.id);
+                    draft.state.index_name(kind, new.name(), &new.id);
                 }
             }
 
-            fn has_own_name(&self) -> bool {
+            fn has_unique_name(&self) -> bool {
                 true
             }
 
             fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-                state.note_name(ObjectKind::$Kind, self.name(), &self.id);
-                state.put_back(self)
+                state.index_name(ObjectKind::$Kind, self.name(), &self.id);
+                state.insert_restored(self)
             }
         }
 
         impl State {
-            #[doc = concat!("A ", $doc, " by its full ID.")]
+            #[doc = concat!("Returns a ", $doc, " by its full ID.")]
             #[must_use]
             pub fn $one(&self, id: &str) -> Option<&Arc<$Kind>> {
                 self.objects.$many.get(id)
             }
 
-            #[doc = concat!("The ", $doc, "s whose IDs come after `id`, by ID.")]
+            #[doc = concat!("Returns the ", $doc, "s whose IDs sort after `id`, in ID order.")]
             pub fn $after(&self, id: &str) -> impl Iterator<Item = &Arc<$Kind>> + use<'_> {
                 after(&self.objects.$many, id)
             }
@@ -104,7 +104,7 @@ files! {
     Config in configs, config, configs_after: "config";
 }
 
-/// The secrets, or the configs, of a container.
+/// Returns a container's secret or config references, depending on `kind`.
 #[must_use]
 pub fn files_of(container: &ContainerSpec, kind: ObjectKind) -> &[FileReference] {
     match kind {
@@ -114,7 +114,7 @@ pub fn files_of(container: &ContainerSpec, kind: ObjectKind) -> &[FileReference]
     }
 }
 
-/// Whether tasks of this spec have the secret or config.
+/// Returns whether the service spec references the secret or config.
 #[must_use]
 pub fn uses(spec: Option<&ServiceSpec>, kind: ObjectKind, id: &str) -> bool {
     let task = spec.and_then(|spec| spec.task.as_ref());
@@ -123,7 +123,7 @@ pub fn uses(spec: Option<&ServiceSpec>, kind: ObjectKind, id: &str) -> bool {
 }
 
 impl State {
-    /// What a secret or config holds, by its full ID.
+    /// Returns the spec of a secret or config by its full ID.
     #[must_use]
     pub fn file(&self, kind: ObjectKind, id: &str) -> Option<&FileSpec> {
         match kind {
@@ -135,7 +135,8 @@ impl State {
 }
 
 impl Draft {
-    /// A service may only begin to use what is there. What it had before may be gone: the way back must stay open.
+    /// Rejects new references to missing secrets or configs. References from the service's earlier
+    /// specs may be missing, so that a rollback remains possible.
     pub(super) fn check_files(
         &self,
         new: &Service,
@@ -148,10 +149,10 @@ impl Draft {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
             for file in files_of(container, kind) {
                 let had = |service: &Service| {
-                    let kept = service.history.iter().map(|kept| kept.spec.as_ref());
+                    let history = service.history.iter().map(|revision| revision.spec.as_ref());
                     let mut specs = [service.spec.as_ref(), service.previous_spec.as_ref()]
                         .into_iter()
-                        .chain(kept);
+                        .chain(history);
                     specs.any(|spec| uses(spec, kind, &file.id))
                 };
                 if self.state.file(kind, &file.id).is_none() && !old.is_some_and(had) {
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_stays_while_a_service_uses_it_and_the_way_back_stays_open() {
+    fn a_secret_in_use_cannot_be_removed_and_rollback_survives_its_removal() {
         let cluster = LocalConsensus::new();
         let missing = cluster.write([create(with_secret(service("s", "web", &[]), "a"))]);
         assert_eq!(missing.unwrap_err().code(), Code::NotFound);

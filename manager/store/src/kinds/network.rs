@@ -1,4 +1,4 @@
-//! Networks, which go with their last user.
+//! Store logic for networks. A removed network remains until its last task has ended.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Cluster, Network, Node, ObjectKind, Rejection, Task, TaskState};
 
 use super::task::networks_of_task;
-use crate::allocator::{Ipam, Names, Waiter};
+use crate::allocator::{Ipam, NameLookup, Waiter};
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
-use crate::rejection::{not_found, refuse};
+use crate::rejection::{not_found, reject};
 use crate::state::State;
 
 impl Kind for Network {
@@ -23,7 +23,7 @@ impl Kind for Network {
         check_spec(&self, draft)?;
         if let (true, Some(other)) = (is_ingress(&self), &draft.state.ingress) {
             let message = format!("Ingress network ({other}) is already present");
-            return Err(refuse(Code::AlreadyExists, message));
+            return Err(reject(Code::AlreadyExists, message));
         }
         self.removing = false;
         self.mtu = mtu_of(&self)?;
@@ -35,7 +35,7 @@ impl Kind for Network {
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
         draft.check_network_exists(&self.id)?;
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         check_spec(&self, draft)?;
         let fixed = |network: &Self| {
             let mut spec = network.spec.clone().unwrap_or_default();
@@ -45,10 +45,10 @@ impl Kind for Network {
         };
         if fixed(&old) != fixed(&self) {
             let message = format!(
-                "of network {} only name, labels and policy can be changed, and subnets added",
+                "cannot update network {}: only its name, labels and policy can be changed, and subnets added",
                 old.id
             );
-            return Err(refuse(Code::Invalid, message));
+            return Err(reject(Code::Invalid, message));
         }
         let wanted = std::mem::replace(&mut self.subnets, old.subnets.clone());
         for added in wanted.into_iter().filter(|subnet| subnet.vni == 0) {
@@ -66,17 +66,17 @@ impl Kind for Network {
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(id, (expected != 0).then_some(expected))?;
+        let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
         if old.removing {
             return Ok(());
         }
         if let Some(user) = user_of(&draft.state, id) {
             let message = format!("network {} is in use by {user}", old.name());
-            return Err(refuse(Code::InUse, message));
+            return Err(reject(Code::InUse, message));
         }
-        // Whoever still waits for an address there is about to go.
-        let waiting = draft.state.ipam.waiting().map(|(who, _, _)| who);
-        let leaving = waiting.filter(|who| match who {
+        // Tasks still waiting for an address on this network are about to be removed.
+        let waiting = draft.state.ipam.waiting().map(|(waiter, _, _)| waiter);
+        let leaving = waiting.filter(|waiter| match waiter {
             Waiter::Task(task) => (draft.state.task(task))
                 .is_some_and(|task| networks_of_task(task).any(|named| named == id)),
             Waiter::Service(_) => false,
@@ -84,9 +84,9 @@ impl Kind for Network {
         for waiter in leaving.cloned().collect::<Vec<_>>() {
             draft.state.ipam.stop_waiting(&waiter);
         }
-        // Nothing is published, or it would be in use: no node needs its place.
-        let placed = draft.state.nodes().filter(|node| is_on(node, id));
-        for node in placed.cloned().collect::<Vec<_>>() {
+        // Detach the nodes. No port is published, or the network would have been in use.
+        let attached = draft.state.nodes().filter(|node| is_on(node, id));
+        for node in attached.cloned().collect::<Vec<_>>() {
             draft.put(Node {
                 ingress: None,
                 meta: draft.updated_meta(&node.meta),
@@ -101,14 +101,14 @@ impl Kind for Network {
                 ..(*old).clone()
             });
         } else {
-            draft.forget::<Self>(id);
+            draft.delete::<Self>(id);
         }
         Ok(())
     }
 
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         if let Some(old) = old.filter(|old| !old.removing) {
-            draft.state.forget_name(ObjectKind::Network, old.name());
+            draft.state.unindex_name(ObjectKind::Network, old.name());
             if is_ingress(old) {
                 draft.state.ingress = None;
             }
@@ -120,7 +120,7 @@ impl Kind for Network {
         }
     }
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         !self.removing
     }
 
@@ -129,45 +129,46 @@ impl Kind for Network {
         restored.map_err(|rejection| rejection.message)?;
         let nodes: Vec<_> = state.nodes().filter(|node| is_on(node, &self.id)).collect();
         for node in nodes.into_iter().cloned().collect::<Vec<_>>() {
-            for address in node.ingress.iter().flat_map(|place| &place.addresses) {
+            for address in node.ingress.iter().flat_map(|attachment| &attachment.addresses) {
                 state.restore_address("node", &node.id, &self.id, address)?;
             }
         }
         state.index_network(&self);
-        state.put_back(self)
+        state.insert_restored(self)
     }
 }
 
 impl State {
-    /// A network by its full ID.
+    /// Returns a network by its full ID.
     #[must_use]
     pub fn network(&self, id: &str) -> Option<&Arc<Network>> {
         self.objects.networks.get(id)
     }
 
-    /// All networks, by ID.
+    /// Returns all networks in ID order.
     pub fn networks(&self) -> impl Iterator<Item = &Arc<Network>> {
         self.objects.networks.values()
     }
 
-    /// The networks whose IDs come after `id`, by ID.
+    /// Returns the networks whose IDs sort after `id`, in ID order.
     pub fn networks_after(&self, id: &str) -> impl Iterator<Item = &Arc<Network>> + use<'_> {
         after(&self.objects.networks, id)
     }
 
-    /// Addresses of a network that somebody has, and all that it gives out: of the family with fewer left.
+    /// Returns a network's used and total address counts, for the family with fewer free addresses.
     #[must_use]
     pub fn address_usage(&self, id: &str) -> (u128, u128) {
         self.ipam.usage(id)
     }
 
-    /// The same of IPv4.
+    /// Returns a network's used and total IPv4 address counts.
     #[must_use]
     pub fn ipv4_usage(&self, id: &str) -> (u128, u128) {
         self.ipam.usage_of(id, false)
     }
 
-    /// A subnet of the network that a node has got a route into since: the subnet, the route, and the node's ID.
+    /// Finds a node's route that has come to overlap a subnet of the network. Returns the subnet,
+    /// the route and the node's ID.
     #[must_use]
     pub fn overlapping_route(&self, network: &Network) -> Option<(IpNet, IpNet, &str)> {
         let mut own = network
@@ -179,7 +180,7 @@ impl State {
         })
     }
 
-    /// The network with this full name.
+    /// Returns the network with this full name.
     #[must_use]
     pub fn network_by_name(&self, name: &str) -> Option<&Arc<Network>> {
         self.network(self.id_of(ObjectKind::Network, name)?)
@@ -187,7 +188,7 @@ impl State {
 
     fn index_network(&mut self, network: &Network) {
         if !network.removing {
-            self.note_name(ObjectKind::Network, network.name(), &network.id);
+            self.index_name(ObjectKind::Network, network.name(), &network.id);
             if is_ingress(network) {
                 self.ingress = Some(NetworkId::from(&network.id));
             }
@@ -196,13 +197,13 @@ impl State {
 }
 
 impl Draft {
-    /// Lets `choose` give out subnets. Nothing is changed if it refuses.
+    /// Runs `choose` to allocate subnets. Changes nothing if it fails.
     fn with_subnets(
         &mut self,
-        choose: impl FnOnce(&mut Ipam, Option<&Cluster>, &Names<'_>) -> Result<(), Rejection>,
+        choose: impl FnOnce(&mut Ipam, Option<&Cluster>, &NameLookup<'_>) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
         let before = &self.state;
-        let names = Names {
+        let names = NameLookup {
             network: &|id| {
                 let network = before.network(id);
                 network.map_or_else(String::new, |network| network.name().into())
@@ -229,42 +230,43 @@ impl Draft {
         }
     }
 
-    /// Forgets a network that is being removed once its last task has ended. Returns whether it is gone.
-    pub(crate) fn forget_network_if_over(&mut self, id: &str) -> bool {
+    /// Deletes a network marked for removal once its last task has ended. Returns whether the
+    /// network is gone.
+    pub(crate) fn delete_network_if_unused(&mut self, id: &str) -> bool {
         let Some(network) = self.state.network(id) else {
             return true;
         };
         let over = network.removing && !self.state.tasks_by_network.contains_key(id);
         if over {
-            self.forget::<Network>(id);
+            self.delete::<Network>(id);
         }
         over
     }
 }
 
-/// Published ports lead over it.
+/// Returns whether this is the ingress network.
 fn is_ingress(network: &Network) -> bool {
     network.spec.as_ref().is_some_and(|spec| spec.ingress)
 }
 
-/// The node has its own place on this network.
+/// Returns whether the node has its ingress attachment on this network.
 fn is_on(node: &Node, network: &str) -> bool {
-    let place = node.ingress.as_ref();
-    place.is_some_and(|place| place.network_id == network)
+    let attachment = node.ingress.as_ref();
+    attachment.is_some_and(|attachment| attachment.network_id == network)
 }
 
 fn check_spec(new: &Network, draft: &Draft) -> Result<(), Rejection> {
     if new.spec.is_none() {
-        return Err(refuse(Code::Invalid, "the network has no spec"));
+        return Err(reject(Code::Invalid, "the network has no spec"));
     }
     let name = new.name();
     if name.is_empty() {
-        return Err(refuse(Code::Invalid, "the network has no name"));
+        return Err(reject(Code::Invalid, "the network has no name"));
     }
     match draft.state.id_of(ObjectKind::Network, name) {
         Some(other) if other != new.id => {
             let message = format!("network with name {name} already exists");
-            Err(refuse(Code::NameTaken, message))
+            Err(reject(Code::NameTaken, message))
         }
         _ => Ok(()),
     }
@@ -278,12 +280,12 @@ fn mtu_of(network: &Network) -> Result<u32, Rejection> {
     let mtu = text.parse().ok().filter(|mtu| (68..=65_535).contains(mtu));
     mtu.ok_or_else(|| {
         let message = format!("invalid {MTU} {text}: it should be 68 to 65535");
-        refuse(Code::Invalid, message)
+        reject(Code::Invalid, message)
     })
 }
 
-/// A service whose spec names the network, or else a task that is to stay there: one whose service
-/// is gone, or that was told to end, only holds it a little longer.
+/// Describes what blocks the network's removal: a service that references it, or else a task that
+/// should keep running on it. Tasks that are shutting down or whose service is gone do not block.
 fn user_of(state: &State, id: &str) -> Option<String> {
     let service = state.services_by_network.get(id).and_then(OrdSet::get_min);
     let service = service.map(|id| {
@@ -298,8 +300,8 @@ fn user_of(state: &State, id: &str) -> Option<String> {
                 && (service.is_empty() || state.service(service).is_some()))
     };
     let waiting = || {
-        let mut waiters = state.ipam.waiting().map(|(who, _, _)| who);
-        waiters.find_map(|who| match who {
+        let mut waiters = state.ipam.waiting().map(|(waiter, _, _)| waiter);
+        waiters.find_map(|waiter| match waiter {
             Waiter::Task(task) => {
                 let found = state.task(task).filter(stays)?;
                 let is_on = networks_of_task(found).any(|named| named == id);

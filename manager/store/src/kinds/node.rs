@@ -1,4 +1,4 @@
-//! Nodes.
+//! Store logic for nodes and their reported status and usage.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use swarm_proto::v1::{Node, NodeObservation, NodeState, Rejection, UsageReport};
 
 use crate::draft::{Draft, Kind};
 use crate::objects::after;
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
 impl Kind for Node {
@@ -16,21 +16,21 @@ impl Kind for Node {
         draft.check_new(&self)?;
         strip_observations(&mut self);
         self.meta = draft.created_meta();
-        // No certificate of it is older than the node.
+        // No certificate predates the node, so none is revoked.
         self.role_since = 0;
         self.ingress = None;
-        draft.give_place(&mut self);
+        draft.attach_to_ingress(&mut self);
         draft.put(self);
         Ok(())
     }
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         strip_observations(&mut self);
         let raft_id = |node: &Self| node.manager_status.as_ref().map(|status| status.raft_id);
         if self.manager_status.is_some() && raft_id(&self) != raft_id(&old) {
-            let message = format!("the raft ID of node {} is given by the cluster", self.id);
-            return Err(refuse(Code::Invalid, message));
+            let message = format!("the raft ID of node {} is assigned by the cluster and cannot be set", self.id);
+            return Err(reject(Code::Invalid, message));
         }
         let keeps_certificates = self.role == old.role || draft.state.has_unversioned_manager();
         self.role_since = match keeps_certificates {
@@ -46,36 +46,36 @@ impl Kind for Node {
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.known::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.forget::<Self>(id);
-        draft.forget_containers_of(id);
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
+        draft.delete_containers_of(id);
         Ok(())
     }
 
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         if let Some(node) = new.or(old) {
             let id = NodeId::from(&node.id);
-            draft.state.ipam.note_routes(&id, old, new);
+            draft.state.ipam.index_routes(&id, old, new);
         }
-        let place = |node: Option<&Self>| node.and_then(|node| node.ingress.clone());
-        if let Some(left) = place(old).filter(|held| Some(held) != place(new).as_ref()) {
+        let attachment = |node: Option<&Self>| node.and_then(|node| node.ingress.clone());
+        if let Some(left) = attachment(old).filter(|held| Some(held) != attachment(new).as_ref()) {
             for address in &left.addresses {
-                draft.give_back(&left.network_id, address);
+                draft.release_address(&left.network_id, address);
             }
         }
     }
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         false
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         let id = NodeId::from(&self.id);
-        state.ipam.note_routes(&id, None, Some(&self));
-        state.put_back(self)
+        state.ipam.index_routes(&id, None, Some(&self));
+        state.insert_restored(self)
     }
 
-    /// A node's name is its host's.
+    /// Matches nodes by hostname.
     fn named(state: &State, name: &str) -> Vec<String> {
         let named = |node: &&Arc<Self>| {
             let description = node.description.as_ref();
@@ -87,33 +87,34 @@ impl Kind for Node {
 }
 
 impl State {
-    /// A node by its full ID.
+    /// Returns a node by its full ID.
     #[must_use]
     pub fn node(&self, id: &str) -> Option<&Arc<Node>> {
         self.objects.nodes.get(id)
     }
 
-    /// All nodes, by ID.
+    /// Returns all nodes in ID order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.objects.nodes.values()
     }
 
-    /// The nodes whose IDs come after `id`, by ID.
+    /// Returns the nodes whose IDs sort after `id`, in ID order.
     pub fn nodes_after(&self, id: &str) -> impl Iterator<Item = &Arc<Node>> + use<'_> {
         after(&self.objects.nodes, id)
     }
 }
 
 impl Draft {
-    /// Measurements come all the time: they wake nobody, and make nobody's update of the node out of sequence.
-    pub(crate) fn note_usage(&mut self, report: &UsageReport) {
+    /// Stores a node's resource usage. Reports are frequent, so they create no event and no new
+    /// version, which would make concurrent updates of the node fail as out of sequence.
+    pub(crate) fn record_usage(&mut self, report: &UsageReport) {
         if let Some(node) = self.state.objects.nodes.get_mut(report.node_id.as_str()) {
             Arc::make_mut(node).usage.clone_from(&report.usage);
         }
     }
 
     pub(crate) fn observe(&mut self, seen: &NodeObservation) -> Result<(), Rejection> {
-        // A node that was removed meanwhile must not spoil the reports on others.
+        // Ignore a removed node, so that the other reports in the transaction still apply.
         let Some(old) = self.state.node(&seen.node_id).cloned() else {
             return Ok(());
         };
@@ -140,7 +141,7 @@ impl Draft {
     }
 }
 
-/// What is seen of a manager when it is read is never stored.
+/// Clears the manager's leader and reachability fields, which are computed on read, not stored.
 fn strip_observations(node: &mut Node) {
     if let Some(status) = &mut node.manager_status {
         status.leader = false;

@@ -1,4 +1,4 @@
-//! Services: names, specs and virtual addresses.
+//! Store logic for services: names, spec versions, revision history and virtual IPs.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ use swarm_proto::{ServiceId, Shared};
 use crate::allocator::Waiter;
 use crate::draft::addresses::{networks_of_service, slot_addresses};
 use crate::draft::{Draft, Kind};
-use crate::index::{forget, note};
+use crate::index::{remove_from_index, add_to_index};
 use crate::objects::after;
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
 impl Kind for Service {
@@ -45,7 +45,7 @@ impl Kind for Service {
     }
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         check_spec(&self, draft)?;
         draft.check_files(&self, Some(&old))?;
         self.meta = draft.updated_meta(&old.meta);
@@ -54,7 +54,7 @@ impl Kind for Service {
         self.previous_spec.clone_from(&old.previous_spec);
         self.previous_spec_version = old.previous_spec_version;
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
-            // What only changes the service, as its number of replicas, leaves its tasks' spec in memory once.
+            // If the task spec is unchanged, as when scaling, keep sharing one copy with the tasks.
             Shared::share(&mut new.task, old.task.as_ref());
         }
         let mut changed = false;
@@ -66,8 +66,8 @@ impl Kind for Service {
                 self.spec_version = draft.version();
             }
         }
-        number_spec(&mut self, &old, draft.at());
-        // A proposer may know none, and takes none away.
+        update_revision(&mut self, &old, draft.at());
+        // An empty list keeps the existing job runs: the proposer may not know about them.
         if self.runs.is_empty() {
             self.runs.clone_from(&old.runs);
         }
@@ -87,24 +87,24 @@ impl Kind for Service {
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(id, (expected != 0).then_some(expected))?;
+        let old = draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
         for vip in old.endpoint.iter().flat_map(|held| &held.virtual_ips) {
-            draft.give_back(&vip.network_id, &vip.addr);
+            draft.release_address(&vip.network_id, &vip.addr);
         }
         draft.hold_slot_addresses(Some(&old), None)?;
         let waiter = Waiter::Service(ServiceId::from(id));
         draft.state.ipam.stop_waiting(&waiter);
-        draft.forget::<Self>(id);
+        draft.delete::<Self>(id);
         Ok(())
     }
 
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         let state = &mut draft.state;
         if let Some(old) = old {
-            state.forget_name(ObjectKind::Service, old.name());
+            state.unindex_name(ObjectKind::Service, old.name());
             state.index_ports(old, false);
             for network in networks_of_service(old).chain(ingress_of(old)) {
-                forget(&mut state.services_by_network, network, &old.id);
+                remove_from_index(&mut state.services_by_network, network, &old.id);
             }
         }
         if let Some(new) = new {
@@ -112,7 +112,7 @@ impl Kind for Service {
         }
     }
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         true
     }
 
@@ -125,82 +125,84 @@ impl Kind for Service {
             state.restore_slot_address(network, address, slot)?;
         }
         state.index_service(&self);
-        state.put_back(self)
+        state.insert_restored(self)
     }
 }
 
 impl State {
-    /// A service by its full ID.
+    /// Returns a service by its full ID.
     #[must_use]
     pub fn service(&self, id: &str) -> Option<&Arc<Service>> {
         self.objects.services.get(id)
     }
 
-    /// All services, by ID.
+    /// Returns all services in ID order.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.objects.services.values()
     }
 
-    /// The services whose IDs come after `id`, by ID.
+    /// Returns the services whose IDs sort after `id`, in ID order.
     pub fn services_after(&self, id: &str) -> impl Iterator<Item = &Arc<Service>> + use<'_> {
         after(&self.objects.services, id)
     }
 
-    /// The service with this full name.
+    /// Returns the service with this full name.
     #[must_use]
     pub fn service_by_name(&self, name: &str) -> Option<&Arc<Service>> {
         self.service(self.id_of(ObjectKind::Service, name)?)
     }
 
-    /// The services whose spec names a network (by ID); of the ingress network, those that are published.
+    /// Returns the services attached to the network with this ID. For the ingress network, these
+    /// are the services with ingress ports.
     pub fn services_on_network(&self, id: &str) -> impl Iterator<Item = &Arc<Service>> {
         let ids = self.services_by_network.get(id).into_iter().flatten();
         ids.filter_map(|id| self.service(id))
     }
 
     fn index_service(&mut self, service: &Service) {
-        self.note_name(ObjectKind::Service, service.name(), &service.id);
+        self.index_name(ObjectKind::Service, service.name(), &service.id);
         self.index_ports(service, true);
         for network in networks_of_service(service).chain(ingress_of(service)) {
             let id = ServiceId::from(&service.id);
-            note(&mut self.services_by_network, network, id);
+            add_to_index(&mut self.services_by_network, network, id);
         }
     }
 }
 
 fn check_spec(new: &Service, draft: &Draft) -> Result<(), Rejection> {
     if new.spec.is_none() {
-        return Err(refuse(Code::Invalid, "the service has no spec"));
+        return Err(reject(Code::Invalid, "the service has no spec"));
     }
     let name = new.name();
     if name.is_empty() {
-        return Err(refuse(Code::Invalid, "the service has no name"));
+        return Err(reject(Code::Invalid, "the service has no name"));
     }
     if let Some(other) = draft.state.id_of(ObjectKind::Service, name)
         && other != new.id
     {
         let message =
             format!("name conflicts with an existing object: service {name} already exists");
-        return Err(refuse(Code::NameTaken, message));
+        return Err(reject(Code::NameTaken, message));
     }
     let mut seen = Vec::new();
     for network in networks_of_service(new) {
         draft.check_network_exists(network)?;
         if draft.state.ingress_network() == Some(network) {
             let message = "Service cannot be explicitly attached to the ingress network";
-            return Err(refuse(Code::Invalid, message));
+            return Err(reject(Code::Invalid, message));
         }
         if seen.contains(&network) {
             let message = format!("service {name} names network {network} twice");
-            return Err(refuse(Code::Invalid, message));
+            return Err(reject(Code::Invalid, message));
         }
         seen.push(network);
     }
     Ok(())
 }
 
-/// A job runs when it is made, changed or forced; one with a schedule when it is forced, and when the orchestrator says so.
-/// `changed`: tasks that were made from the old spec are not what the new one wants.
+/// Starts a job run when a job is created, changed or force-updated. A scheduled job starts here
+/// only when forced; the orchestrator starts its other runs. `changed` means that tasks created
+/// from the old spec are outdated.
 fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option<Timestamp>) {
     let forced = |service: &Service| {
         let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
@@ -213,15 +215,16 @@ fn begin_run(new: &mut Service, old: Option<&Service>, changed: bool, at: Option
     }
 }
 
-/// The proposer of `new` says by a higher number that its spec is another one: then that of `old` becomes history.
-fn number_spec(new: &mut Service, old: &Service, at: Option<Timestamp>) {
+/// Updates the revision number and history. A proposer marks a new spec with a higher revision
+/// number, and the spec of `old` then moves into the history.
+fn update_revision(new: &mut Service, old: &Service, at: Option<Timestamp>) {
     new.history.clone_from(&old.history);
     if new.revision <= old.revision {
         new.revision = old.revision;
         new.revised_at = old.revised_at;
         return;
     }
-    // Whoever wrote the old one may not have counted yet.
+    // The old revision is 0 if its proposer did not number revisions.
     let number = old.revision.max(1);
     new.revision = number + 1;
     new.revised_at = at;
@@ -236,7 +239,7 @@ fn number_spec(new: &mut Service, old: &Service, at: Option<Timestamp>) {
         .iter()
         .map(Message::encoded_len)
         .sum::<usize>();
-    // The last one is kept whatever its size.
+    // Always keep the latest revision, whatever its size.
     while bytes > REVISIONS_BYTES && surplus + 1 < new.history.len() {
         bytes -= new.history[surplus].encoded_len();
         surplus += 1;
@@ -244,13 +247,13 @@ fn number_spec(new: &mut Service, old: &Service, at: Option<Timestamp>) {
     new.history.drain(..surplus);
 }
 
-/// The network over which its published ports lead.
+/// Returns the ID of the ingress network if the service publishes ingress ports.
 pub(crate) fn ingress_of(service: &Service) -> Option<&str> {
     let endpoint = service.endpoint.as_ref()?;
     Some(endpoint.ingress_network.as_str()).filter(|network| !network.is_empty())
 }
 
-/// The endpoint that the service's spec asks for, without addresses.
+/// Builds the endpoint from the service's spec, without virtual IPs.
 pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     let spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone());
     Endpoint {
@@ -260,8 +263,8 @@ pub(super) fn endpoint_of(service: &Service) -> Endpoint {
     }
 }
 
-/// Tasks made from the one spec are not what the other wants. The number of
-/// replicas, names and labels of the service do not matter to a task.
+/// Returns whether tasks created from `old` are outdated under `new`. The service's replica count,
+/// name and labels do not affect its tasks.
 fn makes_tasks_dirty(old: &Option<ServiceSpec>, new: &Option<ServiceSpec>) -> bool {
     let kind = |spec: &ServiceSpec| match spec.mode.as_ref().and_then(|mode| mode.mode.as_ref()) {
         Some(service_mode::Mode::Replicated(_)) | None => 0,

@@ -1,4 +1,5 @@
-//! Stacks: the way back from each deployment, and transactions that are larger than an entry of the log.
+//! Store logic for stack revisions, which undo deployments, and for staged parts of transactions
+//! that exceed one log entry.
 
 use std::sync::Arc;
 
@@ -6,21 +7,21 @@ use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{ApplyStaged, Rejection, StackRevision, StagedPart, store_action};
 
 use crate::draft::{Draft, Kind};
-use crate::rejection::refuse;
+use crate::rejection::reject;
 use crate::state::State;
 
 impl Kind for StackRevision {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
         draft.check_new(&self)?;
         let number = last_revision(&draft.state, &self.stack);
-        // Two deployments at the same time would each be the way back from the other.
+        // Reject concurrent deployments: each would record a revision that undoes the other.
         let follows = self.number == number + 1 || (self.part > 0 && self.number == number);
         if !follows {
             let message = format!(
-                "stack {} was deployed by somebody else meanwhile",
+                "stack {} was changed by a concurrent deployment",
                 self.stack
             );
-            return Err(refuse(Code::OutOfSequence, message));
+            return Err(reject(Code::OutOfSequence, message));
         }
         self.meta = draft.created_meta();
         draft.put(self);
@@ -28,24 +29,24 @@ impl Kind for StackRevision {
     }
 
     fn update(self, _: &mut Draft) -> Result<(), Rejection> {
-        let message = "what a stack was before is not changed afterwards";
-        Err(refuse(Code::Invalid, message))
+        let message = "a stack revision cannot be changed";
+        Err(reject(Code::Invalid, message))
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.known::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.forget::<Self>(id);
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
         Ok(())
     }
 
-    fn follow(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
+    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         false
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.put_back(self)
+        state.insert_restored(self)
     }
 }
 
@@ -54,8 +55,8 @@ impl Kind for StagedPart {
         draft.check_new(&self)?;
         let mut actions = self.actions.iter().map(|action| action.action.as_ref());
         if actions.any(|action| matches!(action, Some(store_action::Action::ApplyStaged(_)))) {
-            let message = "a part of a transaction cannot apply others";
-            return Err(refuse(Code::Invalid, message));
+            let message = "a staged part of a transaction cannot apply other parts";
+            return Err(reject(Code::Invalid, message));
         }
         self.meta = draft.created_meta();
         draft.put(self);
@@ -63,54 +64,54 @@ impl Kind for StagedPart {
     }
 
     fn update(self, _: &mut Draft) -> Result<(), Rejection> {
-        let message = "a part of a transaction is not changed";
-        Err(refuse(Code::Invalid, message))
+        let message = "a staged part of a transaction cannot be changed";
+        Err(reject(Code::Invalid, message))
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.known::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.forget::<Self>(id);
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
         Ok(())
     }
 
-    fn follow(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
+    fn update_derived(_: &mut Draft, _: Option<&Self>, _: Option<&Self>) {}
 
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         false
     }
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
-        state.put_back(self)
+        state.insert_restored(self)
     }
 }
 
 impl State {
-    /// What stacks were before each of their deployments, by ID.
+    /// Returns all stack revisions in ID order. Each records a stack's state before a deployment.
     pub fn stack_revisions(&self) -> impl Iterator<Item = &Arc<StackRevision>> {
         self.objects.revisions.values()
     }
 
-    /// Parts of transactions that are not complete yet, or never will be.
+    /// Returns the staged parts of incomplete or abandoned transactions.
     pub fn staged_parts(&self) -> impl Iterator<Item = &Arc<StagedPart>> {
         self.objects.parts.values()
     }
 }
 
-/// Number of the stack's last deployment; 0 if there was none.
+/// Returns the number of the stack's last deployment, or 0 if it has none.
 fn last_revision(state: &State, stack: &str) -> u64 {
-    let of_stack = state.stack_revisions().filter(|kept| kept.stack == stack);
-    of_stack.map(|kept| kept.number).max().unwrap_or(0)
+    let of_stack = state.stack_revisions().filter(|revision| revision.stack == stack);
+    of_stack.map(|revision| revision.number).max().unwrap_or(0)
 }
 
 impl Draft {
-    /// The actions of all parts, which are gone afterwards. After a refusal they are still there: their proposer removes
-    /// them.
+    /// Applies the actions of the staged parts and removes the parts. After a rejection the parts
+    /// remain, and their proposer must remove them.
     pub(crate) fn apply_staged(&mut self, staged: &ApplyStaged) -> Result<(), Rejection> {
         let parts: Result<Vec<Arc<StagedPart>>, _> = (staged.ids.iter())
-            .map(|id| self.known::<StagedPart>(id, None))
+            .map(|id| self.get_checked::<StagedPart>(id, None))
             .collect();
         for part in parts? {
-            self.forget::<StagedPart>(&part.id);
+            self.delete::<StagedPart>(&part.id);
             for action in &part.actions {
                 self.act(action)?;
             }

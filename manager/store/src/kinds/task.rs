@@ -1,4 +1,4 @@
-//! Tasks: made, assigned, changed, and given what they report.
+//! Store logic for tasks: creation, assignment, updates and status reports.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use super::service::{endpoint_of, ingress_of};
 use crate::allocator::{Exhausted, Waiter};
 use crate::draft::addresses::wants_addresses;
 use crate::draft::{Draft, Kind};
-use crate::index::{forget, note};
+use crate::index::{remove_from_index, add_to_index};
 use crate::objects::after;
-use crate::rejection::{not_found, refuse};
+use crate::rejection::{not_found, reject};
 use crate::state::State;
 
 impl Kind for Task {
     fn create(mut self, draft: &mut Draft) -> Result<(), Rejection> {
         draft.check_new(&self)?;
-        // A task made for a service that was removed meanwhile would have no owner.
+        // Reject a task whose service was removed in the meantime; it would have no owner.
         if !self.service_id.is_empty() {
             let service = draft.state.service(&self.service_id);
             let service = service.ok_or_else(|| not_found("service", &self.service_id))?;
@@ -52,7 +52,7 @@ impl Kind for Task {
         {
             if self.state() != TaskState::New {
                 let message = draft.exhausted_message(&network);
-                return Err(refuse(Code::PoolExhausted, message));
+                return Err(reject(Code::PoolExhausted, message));
             }
             draft.keep_waiting(&mut self, network);
         }
@@ -61,10 +61,10 @@ impl Kind for Task {
     }
 
     fn update(mut self, draft: &mut Draft) -> Result<(), Rejection> {
-        let old = draft.known::<Self>(&self.id, Some(self.version()))?;
+        let old = draft.get_checked::<Self>(&self.id, Some(self.version()))?;
         let fixed = |what: &str| {
             let message = format!("the {what} of task {} cannot be changed", old.id);
-            Err(refuse(Code::Invalid, message))
+            Err(reject(Code::Invalid, message))
         };
         if self.spec.is_some() && self.spec != old.spec {
             return fixed("spec");
@@ -80,8 +80,8 @@ impl Kind for Task {
         }
         check_state(self.desired_state)?;
         if self.desired_state < old.desired_state {
-            let message = format!("the desired state of task {} only rises", old.id);
-            return Err(refuse(Code::Invalid, message));
+            let message = format!("the desired state of task {} cannot move backwards", old.id);
+            return Err(reject(Code::Invalid, message));
         }
         check_state(self.status.as_ref().map_or(0, |status| status.state))?;
         let (before, after) = (old.state(), self.state());
@@ -92,9 +92,9 @@ impl Kind for Task {
                 swarm_proto::task_state::name(before),
                 swarm_proto::task_state::name(after)
             );
-            return Err(refuse(Code::Invalid, message));
+            return Err(reject(Code::Invalid, message));
         }
-        // One in memory, as they are equal.
+        // The specs are equal, so keep sharing one copy in memory.
         self.spec.clone_from(&old.spec);
         self.networks.clone_from(&old.networks);
         self.running_since = old.running_since;
@@ -104,12 +104,12 @@ impl Kind for Task {
     }
 
     fn remove(draft: &mut Draft, id: &str, expected: u64) -> Result<(), Rejection> {
-        draft.known::<Self>(id, (expected != 0).then_some(expected))?;
-        draft.forget::<Self>(id);
+        draft.get_checked::<Self>(id, (expected != 0).then_some(expected))?;
+        draft.delete::<Self>(id);
         Ok(())
     }
 
-    fn follow(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
+    fn update_derived(draft: &mut Draft, old: Option<&Self>, new: Option<&Self>) {
         let Some(task) = new.or(old) else { return };
         let id = TaskId::from(&task.id);
         if old.is_some() && !new.is_some_and(wants_addresses) {
@@ -121,17 +121,17 @@ impl Kind for Task {
         if let Some(new) = new {
             if old.is_none() {
                 let index = &mut draft.state.tasks_by_service;
-                note(index, &new.service_id, id.clone());
+                add_to_index(index, &new.service_id, id.clone());
             }
-            draft.state.index_place(&id, new, old);
+            draft.state.index_node_and_networks(&id, new, old);
         }
     }
 
-    /// Does not note it as one of its service: that is done for all tasks of a service at once.
-    fn has_own_name(&self) -> bool {
+    fn has_unique_name(&self) -> bool {
         false
     }
 
+    /// Leaves the task out of `tasks_by_service`; the caller indexes a service's tasks in bulk.
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         if holds_addresses(&self) {
             for attachment in &self.networks {
@@ -151,11 +151,11 @@ impl Kind for Task {
                 }
             }
         }
-        state.index_place(&TaskId::from(&self.id), &self, None);
-        state.put_back(self)
+        state.index_node_and_networks(&TaskId::from(&self.id), &self, None);
+        state.insert_restored(self)
     }
 
-    /// "service.slot" is the task that is meant to run there, "service.slot.id" any.
+    /// Matches "service.slot" to the task that should be running, "service.slot.id" to any task.
     fn named(state: &State, name: &str) -> Vec<String> {
         // A service's name may hold dots itself: try every split.
         let splits = name
@@ -165,13 +165,13 @@ impl Kind for Task {
             .filter_map(|(service, rest)| Some((state.id_of(ObjectKind::Service, service)?, rest)))
             .flat_map(|(service, rest)| {
                 state.tasks_of_service(service).filter(move |task| {
-                    let place = match task.slot {
+                    let slot_name = match task.slot {
                         0 => task.node_id.clone(),
                         slot => slot.to_string(),
                     };
                     let meant = task.desired_state <= TaskState::Running as i32;
-                    (meant && rest == place)
-                        || rest.strip_prefix(&place).and_then(|r| r.strip_prefix('.'))
+                    (meant && rest == slot_name)
+                        || rest.strip_prefix(&slot_name).and_then(|r| r.strip_prefix('.'))
                             == Some(task.id.as_str())
                 })
             })
@@ -181,39 +181,39 @@ impl Kind for Task {
 }
 
 impl State {
-    /// A task by its full ID.
+    /// Returns a task by its full ID.
     #[must_use]
     pub fn task(&self, id: &str) -> Option<&Arc<Task>> {
         self.objects.tasks.get(id)
     }
 
-    /// All tasks, by ID.
+    /// Returns all tasks in ID order.
     pub fn tasks(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.objects.tasks.values()
     }
 
-    /// The tasks whose IDs come after `id`, by ID.
+    /// Returns the tasks whose IDs sort after `id`, in ID order.
     pub fn tasks_after(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> + use<'_> {
         after(&self.objects.tasks, id)
     }
 
-    /// The tasks of a service, by ID, history included.
+    /// Returns the tasks of a service in ID order, including terminated ones.
     pub fn tasks_of_service(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.indexed(self.tasks_by_service.get(id))
     }
 
-    /// How many they are.
+    /// Returns the number of tasks of a service, including terminated ones.
     #[must_use]
     pub fn count_of_service(&self, id: &str) -> usize {
         self.tasks_by_service.get(id).map_or(0, OrdSet::len)
     }
 
-    /// The tasks assigned to a node, by ID, history included.
+    /// Returns the tasks assigned to a node in ID order, including terminated ones.
     pub fn tasks_on_node(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.indexed(self.tasks_by_node.get(id))
     }
 
-    /// The tasks that hold an address on a network, by ID.
+    /// Returns the tasks that hold an address on a network, in ID order.
     pub fn tasks_on_network(&self, id: &str) -> impl Iterator<Item = &Arc<Task>> {
         self.indexed(self.tasks_by_network.get(id))
     }
@@ -226,39 +226,39 @@ impl State {
         ids.filter_map(|id| self.objects.tasks.get(id))
     }
 
-    /// Puts `task` into the indexes of its node and networks, where `old` (what it was before) is not in them yet.
-    fn index_place(&mut self, id: &TaskId, task: &Task, old: Option<&Task>) {
+    /// Adds `task` to the node and network indexes that its previous version `old` is not in.
+    fn index_node_and_networks(&mut self, id: &TaskId, task: &Task, old: Option<&Task>) {
         if !task.node_id.is_empty() && old.is_none_or(|old| old.node_id.is_empty()) {
-            note(&mut self.tasks_by_node, &task.node_id, id.clone());
+            add_to_index(&mut self.tasks_by_node, &task.node_id, id.clone());
         }
         if !holds_addresses(task) {
             return;
         }
         let old = old.filter(|old| holds_addresses(old));
         let held = old.map_or(0, |old| old.networks.len());
-        // While it runs it may get one more, and loses none.
+        // A running task can gain an attachment, but never loses one.
         if task.networks.len() > held {
             for attachment in &task.networks[held..] {
                 let network = &attachment.network_id;
-                note(&mut self.tasks_by_network, network, id.clone());
+                add_to_index(&mut self.tasks_by_network, network, id.clone());
             }
         }
     }
 }
 
-/// Takes `old` out of the indexes that `new` is not in, and gives its addresses back.
+/// Removes `old` from the indexes that `new` is not in, and releases addresses it no longer holds.
 fn unindex(draft: &mut Draft, old: &Task, new: Option<&Task>) {
     let state = &mut draft.state;
     if new.is_none() {
-        forget(&mut state.tasks_by_service, &old.service_id, &old.id);
-        forget(&mut state.tasks_by_node, &old.node_id, &old.id);
+        remove_from_index(&mut state.tasks_by_service, &old.service_id, &old.id);
+        remove_from_index(&mut state.tasks_by_node, &old.node_id, &old.id);
     }
     if holds_addresses(old) && !new.is_some_and(holds_addresses) {
         for attachment in &old.networks {
             let network = &attachment.network_id;
-            forget(&mut draft.state.tasks_by_network, network, &old.id);
+            remove_from_index(&mut draft.state.tasks_by_network, network, &old.id);
             for address in &attachment.addresses {
-                draft.give_back(network, address);
+                draft.release_address(network, address);
             }
         }
     }
@@ -268,9 +268,9 @@ impl Draft {
     pub(crate) fn create_tasks(&mut self, wanted: &CreateTasks) -> Result<(), Rejection> {
         let template = wanted.template.as_ref();
         let mut template = template
-            .ok_or_else(|| refuse(Code::Invalid, "the template of the tasks is missing"))?
+            .ok_or_else(|| reject(Code::Invalid, "the template of the tasks is missing"))?
             .clone();
-        // Once for all of them, so that they are not compared one by one.
+        // Share the spec once here, so that it is not compared again for each task.
         if let Some(service) = self.state.service(&template.service_id) {
             share_spec(&mut template.spec, service);
         }
@@ -285,7 +285,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Each on its own: one task that has changed meanwhile must not hold up the others.
+    /// Applies each assignment independently, so that one outdated task does not block the others.
     pub(crate) fn assign_tasks(&mut self, decided: &AssignTasks) {
         for assignment in &decided.assignments {
             self.assign_task(assignment);
@@ -293,7 +293,7 @@ impl Draft {
     }
 
     fn assign_task(&mut self, decided: &TaskAssignment) {
-        let Ok(old) = self.known::<Task>(&decided.task_id, Some(decided.expected_version)) else {
+        let Ok(old) = self.get_checked::<Task>(&decided.task_id, Some(decided.expected_version)) else {
             return;
         };
         let free = old.node_id.is_empty() || old.node_id == decided.node_id;
@@ -321,9 +321,9 @@ impl Draft {
 
     pub(crate) fn merge_status(&mut self, update: &TaskStatusUpdate) -> Result<(), Rejection> {
         let reported = update.status.as_ref();
-        let reported = reported.ok_or_else(|| refuse(Code::Invalid, "the status is missing"))?;
+        let reported = reported.ok_or_else(|| reject(Code::Invalid, "the status is missing"))?;
         check_state(reported.state)?;
-        // A task that was removed meanwhile must not spoil the reports on others.
+        // Ignore a removed task, so that the other reports in the transaction still apply.
         let Some(old) = self.state.task(&update.task_id).cloned() else {
             return Ok(());
         };
@@ -331,7 +331,7 @@ impl Draft {
         let taken = may_advance(current, reported.state())
             || (current == reported.state()
                 && !is_terminal(current)
-                && is_news(old.status.as_ref(), reported));
+                && is_newer_report(old.status.as_ref(), reported));
         let taken = taken || (Bug::StateGoesBack.is_back() && current != reported.state());
         if taken {
             let runs = reported.state() == TaskState::Running;
@@ -346,15 +346,15 @@ impl Draft {
     }
 }
 
-/// With the numbers of published ports that the cluster has chosen.
+/// Builds a task's endpoint, including the published port numbers allocated by the cluster.
 fn endpoint_of_task(service: &Service) -> Endpoint {
-    let asked = endpoint_of(service);
+    let requested = endpoint_of(service);
     match (ingress_of(service), &service.endpoint) {
         (Some(_), Some(given)) => Endpoint {
             ports: given.ports.clone(),
-            ..asked
+            ..requested
         },
-        _ => asked,
+        _ => requested,
     }
 }
 
@@ -363,24 +363,24 @@ fn check_state(state: i32) -> Result<(), Rejection> {
         Ok(_) => Ok(()),
         Err(_) => {
             let message = format!("there is no task state {state}");
-            Err(refuse(Code::Invalid, message))
+            Err(reject(Code::Invalid, message))
         }
     }
 }
 
-/// A task's spec is its service's in memory too, if they are equal.
+/// Makes a task share its service's task spec in memory if the two are equal.
 fn share_spec(spec: &mut Option<Shared<TaskSpec>>, service: &Service) {
     let services = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     Shared::share(spec, services);
 }
 
-/// IDs of the networks that the task is to be on.
+/// Returns the IDs of the networks in the task's spec.
 pub(super) fn networks_of_task(task: &Task) -> impl Iterator<Item = &str> {
     let networks = task.spec.iter().flat_map(|spec| spec.networks.iter());
     networks.map(|network| network.target.as_str())
 }
 
-/// Whether its addresses are its own: given back when it has ended.
+/// Returns whether the task holds its addresses. They are released when it terminates.
 pub(crate) fn holds_addresses(task: &Task) -> bool {
     if Bug::ReleasedEarly.is_back() && task.desired_state > TaskState::Running as i32 {
         return false;
@@ -388,13 +388,14 @@ pub(crate) fn holds_addresses(task: &Task) -> bool {
     !task.networks.is_empty() && !is_terminal(task.state())
 }
 
-/// A report of the same state that says something else, and was made later. A report may be sent
-/// again by way of another manager and overtake itself; the clock of its node may be set back.
-fn is_news(old: Option<&TaskStatus>, new: &TaskStatus) -> bool {
-    old.is_none_or(|old| new.order > old.order && !same_but_time(old, new))
+/// Returns whether a report for the same state is newer and differs in content. Compares `order`
+/// rather than timestamps: reports can be reordered when resent through another manager, and the
+/// node's clock can be set back.
+fn is_newer_report(old: Option<&TaskStatus>, new: &TaskStatus) -> bool {
+    old.is_none_or(|old| new.order > old.order && !same_content(old, new))
 }
 
-fn same_but_time(old: &TaskStatus, new: &TaskStatus) -> bool {
+fn same_content(old: &TaskStatus, new: &TaskStatus) -> bool {
     old.message == new.message
         && old.err == new.err
         && old.reason == new.reason

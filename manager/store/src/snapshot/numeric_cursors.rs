@@ -1,5 +1,5 @@
-//! Address cursors of snapshot formats 1 and 2, which store each as an IPv4 address in 32 bits. Format 3 stores text
-//! under the same field number.
+//! Address cursors of snapshot formats 1 and 2, which store each as an IPv4 address in 32 bits.
+//! Format 3 stores text under the same field number.
 
 use std::net::Ipv4Addr;
 
@@ -32,7 +32,8 @@ pub(super) fn decode(record: &[u8]) -> Result<Option<SnapshotCursors>, prost::De
     }))
 }
 
-/// Encodes a record with its length. All cursors are IPv4: IPv6 needs a feature level that implies format 3.
+/// Encodes a record with its length. All cursors are IPv4: IPv6 needs a feature level that implies
+/// format 3.
 pub(super) fn encode(cursors: SnapshotCursors) -> Vec<u8> {
     let next = cursors.next.iter();
     let next = next.map(|address| address.parse::<Ipv4Addr>().map_or(0, u32::from));

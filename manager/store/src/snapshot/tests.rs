@@ -11,7 +11,8 @@ use crate::Consensus as _;
 use crate::testing::{LocalConsensus, cluster, create, network, node, service, task};
 use crate::unversioned::tests::cluster_of_level;
 
-/// Offset of the format: after the record's length, the header's tag and length, and the field's tag.
+/// Offset of the format: after the record's length, the header's tag and length, and the field's
+/// tag.
 const FORMAT_AT: usize = 4;
 
 #[test]
@@ -29,18 +30,18 @@ fn a_manager_of_the_first_release_gets_format_two_and_formats_one_and_two_are_re
 }
 
 #[test]
-fn a_state_that_only_newer_builds_know_is_refused() {
+fn a_snapshot_with_a_higher_feature_level_is_refused() {
     let newer = State {
         level: LEVEL + 1,
         ..State::default()
     };
     let error = State::decode(&newer.encode()).unwrap_err();
-    assert!(matches!(error, DecodeError::Beyond { needed } if needed == LEVEL + 1));
+    assert!(matches!(error, DecodeError::FeatureLevel { needed } if needed == LEVEL + 1));
     assert!(error.to_string().contains("upgrade this manager"));
 }
 
 #[test]
-fn an_object_that_is_there_twice_is_damage() {
+fn a_duplicate_object_is_reported_as_damage() {
     let empty = State::default().encode();
     let (_, end) = split_record(&empty).expect("a header");
     let header = &empty[..empty.len() - end.len()];
@@ -132,19 +133,19 @@ fn objects_of_every_kind_are_read_back() {
 }
 
 #[test]
-fn two_objects_of_one_name_are_damage() {
+fn a_duplicate_name_is_reported_as_damage() {
     let mut state = State::default();
     for id in ["s1", "s2"] {
         let restored = AnyObject::Service(Arc::new(service(id, "web", &[]))).restore(&mut state);
         restored.expect("another ID");
     }
     let error = State::decode(&state.encode()).expect_err("damaged");
-    let sentence = "the snapshot is damaged: two objects have one name";
+    let sentence = "the snapshot is damaged: two objects have the same name";
     assert_eq!(error.to_string(), sentence);
 }
 
 #[test]
-fn a_spec_of_a_service_that_is_not_there_is_damage() {
+fn a_reference_to_a_missing_service_spec_is_reported_as_damage() {
     let task = SnapshotRecord {
         record: Some(snapshot_record::Record::Object(task("t", "s", &[]).into())),
         spec: SnapshotSpec::Services.into(),
@@ -156,6 +157,6 @@ fn a_spec_of_a_service_that_is_not_there_is_damage() {
     let error = State::decode(&bytes).expect_err("damaged").to_string();
     assert_eq!(
         error,
-        "the snapshot is damaged: a task has the spec of no service"
+        "the snapshot is damaged: a task refers to a missing service spec"
     );
 }

@@ -1,4 +1,4 @@
-//! What single transactions do and why others are refused.
+//! Tests of individual transactions: their effects and their rejections.
 
 use prost::Message as _;
 use swarm_proto::v1::rejection::Code;
@@ -25,7 +25,7 @@ fn try_after(
     Ok(applied.state)
 }
 
-fn refusal(state: &State, action: StoreAction) -> (Code, String) {
+fn rejection_of(state: &State, action: StoreAction) -> (Code, String) {
     let rejection = try_after(state, [action]).expect_err("must be refused");
     (rejection.code(), rejection.message)
 }
@@ -100,21 +100,21 @@ fn a_chosen_subnet_overlaps_no_network_no_route_and_not_the_gateway_bridge() {
 }
 
 #[test]
-fn a_size_of_subnets_that_the_pool_has_none_of_is_refused() {
+fn a_subnet_size_that_does_not_fit_the_pool_is_rejected() {
     for size in [1, 7, 30, 33, 50, 1000] {
         let mut pool = cluster("c");
         pool.subnet_size = size;
         let refused = State::default().apply(1, &transaction([create(pool)]));
         let message = refused.expect_err("refused").message;
         assert!(
-            message.ends_with("subnet can be cut from address pool 10.0.0.0/8"),
+            message.ends_with("subnet can be allocated from address pool 10.0.0.0/8"),
             "{message}"
         );
     }
 }
 
 #[test]
-fn a_subnet_that_cannot_be_is_refused_with_the_reason() {
+fn an_invalid_subnet_is_rejected_with_the_reason() {
     let mut described = node("w", "");
     described.description = Some(NodeDescription {
         hostname: "h1".into(),
@@ -126,7 +126,7 @@ fn a_subnet_that_cannot_be_is_refused_with_the_reason() {
         create(network("n", "net", "10.50.0.0/16")),
     ];
     let state = after(&State::default(), made);
-    let asked = |subnet: &str| refusal(&state, create(network("m", "other", subnet)));
+    let try_with = |subnet: &str| rejection_of(&state, create(network("m", "other", subnet)));
     let cases = [
         (
             "10.50.1.5/24",
@@ -175,13 +175,13 @@ fn a_subnet_that_cannot_be_is_refused_with_the_reason() {
         ),
     ];
     for (subnet, code, message) in cases {
-        assert_eq!(asked(subnet), (code, message.into()));
+        assert_eq!(try_with(subnet), (code, message.into()));
     }
 }
 
 #[test]
 fn gateway_and_range_must_lie_in_the_subnet() {
-    let asked = |gateway: &str, ip_range: &str| {
+    let try_with = |gateway: &str, ip_range: &str| {
         let mut made = network("n", "net", "10.1.0.0/24");
         let ipam = made.spec.as_mut().and_then(|spec| spec.ipam.as_mut());
         ipam.expect("set").configs[0] = IpamPool {
@@ -195,18 +195,18 @@ fn gateway_and_range_must_lie_in_the_subnet() {
             [create(made), create(service("s", "web", &["n"]))],
         )
     };
-    let state = asked("10.1.0.129", "10.1.0.128/25").expect("fine");
+    let state = try_with("10.1.0.129", "10.1.0.128/25").expect("fine");
     assert_eq!(vip(&state, "s").as_deref(), Some("10.1.0.128/24"));
     let refused = [
         (
             "10.2.0.1",
             "",
-            "gateway 10.2.0.1 is no host address of subnet 10.1.0.0/24",
+            "gateway 10.2.0.1 is not a host address of subnet 10.1.0.0/24",
         ),
         (
             "10.1.0.255",
             "",
-            "gateway 10.1.0.255 is no host address of subnet 10.1.0.0/24",
+            "gateway 10.1.0.255 is not a host address of subnet 10.1.0.0/24",
         ),
         ("x", "", "invalid gateway x: it should look like 10.50.1.1"),
         (
@@ -221,7 +221,7 @@ fn gateway_and_range_must_lie_in_the_subnet() {
         ),
     ];
     for (gateway, range, message) in refused {
-        assert_eq!(asked(gateway, range).expect_err("refused").message, message);
+        assert_eq!(try_with(gateway, range).expect_err("refused").message, message);
     }
 }
 
@@ -239,7 +239,7 @@ fn a_task_is_pending_with_its_address_once_it_is_created() {
 }
 
 #[test]
-fn who_finds_a_network_full_waits_and_is_served_in_turn() {
+fn tasks_on_an_exhausted_network_get_addresses_in_queue_order() {
     // Six host addresses: gateway, virtual address, four tasks.
     let mut state = with_service("10.1.0.0/29");
     for number in 1..=7 {
@@ -256,7 +256,7 @@ fn who_finds_a_network_full_waits_and_is_served_in_turn() {
     let mut stopped = (**waiting).clone();
     stopped.desired_state = TaskState::Shutdown.into();
     let state = after(&state, [update(stopped)]);
-    // A newcomer does not overtake, even in the transaction that frees the address.
+    // A new task cannot jump the queue, even in the transaction that frees the address.
     let freed = [
         report("t2", TaskState::Failed, 5),
         create(task("t8", "s", &["n"])),
@@ -279,7 +279,7 @@ fn who_finds_a_network_full_waits_and_is_served_in_turn() {
             "{waits}"
         );
     }
-    // Across a snapshot, too.
+    // The queue survives a snapshot.
     let bytes = state.encode();
     let state = State::decode(&bytes[..]).expect("just written");
     let state = after(&state, [remove(ObjectKind::Task, "t3")]);
@@ -287,7 +287,7 @@ fn who_finds_a_network_full_waits_and_is_served_in_turn() {
 }
 
 #[test]
-fn an_address_is_not_given_out_again_at_once() {
+fn a_released_address_is_not_reused_immediately() {
     let state = after(&with_service(""), [create(task("t1", "s", &["n"]))]);
     let state = after(&state, [remove(ObjectKind::Task, "t1")]);
     let state = after(&state, [create(task("t2", "s", &["n"]))]);
@@ -308,7 +308,7 @@ fn a_service_keeps_its_virtual_address_as_long_as_its_network() {
     let state = with(&state, &["m"]);
     assert_eq!(vip(&state, "s").as_deref(), Some("10.0.1.2/24"));
     let state = after(&state, [remove(ObjectKind::Network, "n")]);
-    let in_use = refusal(&state, remove(ObjectKind::Network, "m"));
+    let in_use = rejection_of(&state, remove(ObjectKind::Network, "m"));
     assert_eq!(
         in_use,
         (Code::InUse, "network other is in use by service web".into())
@@ -321,15 +321,15 @@ fn a_network_is_in_use_while_a_task_is_to_stay_on_it() {
     let mut elsewhere = service("s", "web", &[]);
     elsewhere.meta = state.service("s").expect("exists").meta;
     let state = after(&state, [update(elsewhere)]);
-    let in_use = refusal(&state, remove(ObjectKind::Network, "n"));
+    let in_use = rejection_of(&state, remove(ObjectKind::Network, "n"));
     assert_eq!(
         in_use,
         (Code::InUse, "network net is in use by task s.1 (t)".into())
     );
-    // Told to end, it only holds the network a little longer.
-    let mut told = Task::clone(state.task("t").expect("exists"));
-    told.desired_state = TaskState::Shutdown.into();
-    let state = after(&state, [update(told)]);
+    // A task that is shutting down only delays the deletion of the network.
+    let mut stopping = Task::clone(state.task("t").expect("exists"));
+    stopping.desired_state = TaskState::Shutdown.into();
+    let state = after(&state, [update(stopping)]);
     let state = after(&state, [remove(ObjectKind::Network, "n")]);
     assert!(state.network("n").expect("held").removing);
 }
@@ -354,15 +354,15 @@ fn a_removed_network_goes_with_the_last_task_of_a_removed_service() {
     let state = after(&state, both.map(|(kind, id)| remove(kind, id)));
     let held = state.network("n").expect("tasks are on it").clone();
     assert!(held.removing && state.network_by_name("net").is_none());
-    // Who asks again is told the same; nobody new comes in.
+    // Removing it again succeeds, and new services cannot attach to it.
     let state = after(&state, [remove(ObjectKind::Network, "n")]);
-    let late = refusal(&state, create(service("late", "late", &["n"])));
+    let late = rejection_of(&state, create(service("late", "late", &["n"])));
     assert_eq!(late, (Code::NotFound, "network n not found".into()));
-    // Name and subnet are free at once; what keeps the two apart is the VNI.
+    // The name and subnet are reusable at once; the VNI isolates the two networks.
     let state = after(&state, [create(network("m", "net", subnet))]);
     let vni = |id: &str| state.network(id).expect("exists").subnets[0].vni;
     assert_ne!(vni("n"), vni("m"));
-    // A new leader or a manager that restarts knows as much.
+    // The pending removal survives a snapshot.
     let again = State::decode(&state.encode()).expect("whole");
     assert_eq!(again, state);
     let mut state = again;
@@ -389,35 +389,35 @@ fn a_stale_version_and_a_taken_name_are_refused() {
         .expect("set")
         .index -= 1;
     assert_eq!(
-        refusal(&state, update(changed)),
+        rejection_of(&state, update(changed)),
         (Code::OutOfSequence, "update out of sequence".into())
     );
     assert_eq!(
-        refusal(&state, create(service("s2", "web", &[]))),
+        rejection_of(&state, create(service("s2", "web", &[]))),
         (
             Code::NameTaken,
             "name conflicts with an existing object: service web already exists".into()
         )
     );
     assert_eq!(
-        refusal(&state, create(network("n2", "net", ""))),
+        rejection_of(&state, create(network("n2", "net", ""))),
         (
             Code::NameTaken,
             "network with name net already exists".into()
         )
     );
     assert_eq!(
-        refusal(&state, create(service("s", "web2", &[]))).0,
+        rejection_of(&state, create(service("s", "web2", &[]))).0,
         Code::AlreadyExists
     );
     assert_eq!(
-        refusal(&state, create(service("s3", "c", &["x"]))).0,
+        rejection_of(&state, create(service("s3", "c", &["x"]))).0,
         Code::NotFound
     );
 }
 
 #[test]
-fn one_refused_action_refuses_them_all_and_is_named() {
+fn one_rejected_action_rejects_the_transaction_and_is_identified() {
     let state = with_service("");
     let actions = [
         create(task("t", "s", &["n"])),
@@ -447,7 +447,7 @@ fn two_updates_of_one_object_may_share_a_transaction() {
 }
 
 #[test]
-fn scaling_leaves_the_version_that_tasks_are_compared_with() {
+fn scaling_keeps_the_spec_version() {
     let state = with_service("");
     let before = state.service("s").expect("exists").clone();
     let mut scaled = (*before).clone();
@@ -483,12 +483,12 @@ fn the_state_of_a_task_only_rises() {
     assert_eq!(ended.tasks_on_network("n").count(), 0);
     let revived = after(&ended, [report("t", TaskState::Orphaned, 9)]);
     assert_eq!(ended.task("t"), revived.task("t"));
-    // Reports on what is gone do not spoil the others.
+    // A report on a removed task does not reject the transaction.
     after(&state, [report("gone", TaskState::Failed, 1)]);
 }
 
 #[test]
-fn which_report_is_newer_is_not_a_matter_of_clocks() {
+fn status_reports_are_ordered_without_timestamps() {
     let state = after(&with_service(""), [create(task("t", "s", &["n"]))]);
     let running = |at: i64, order: u64, healthy: bool| {
         let mut report = report("t", TaskState::Running, at);
@@ -503,13 +503,13 @@ fn which_report_is_newer_is_not_a_matter_of_clocks() {
         task.status.as_ref().expect("set").healthy
     };
     let state = after(&state, running(3600, 7, false));
-    // The node's clock was an hour ahead, and has been set right.
+    // The node's clock was an hour ahead and has been corrected.
     let state = after(&state, running(5, 8, true));
     assert!(healthy(&state), "a newer report was taken for an old one");
-    // One that went astray arrives at last; its clock was ahead.
+    // A delayed older report arrives, with a timestamp in the future.
     let state = after(&state, running(9000, 6, false));
     assert!(healthy(&state), "an older report was taken for a new one");
-    // Sent again, it changes nothing, not even the version.
+    // A duplicate report changes nothing, not even the version.
     let again = state
         .apply(state.index() + 1, &transaction(running(5, 8, true)))
         .expect("valid");
@@ -532,7 +532,7 @@ fn a_leader_of_an_older_term_is_fenced() {
         ..transaction([remove(ObjectKind::Task, "x")])
     };
     assert!(state.apply(2, &refused).is_err());
-    let state = state.after_refusal(2, &refused);
+    let state = state.after_rejection(2, &refused);
     assert!(state.apply(3, &of_term(6)).is_err());
 }
 
@@ -572,7 +572,7 @@ fn references_are_ids_names_or_unique_prefixes_in_this_order() {
 }
 
 #[test]
-fn a_snapshot_that_is_newer_or_damaged_is_refused_with_a_sentence() {
+fn a_newer_or_damaged_snapshot_is_refused_with_an_explanation() {
     let state = after(&with_service(""), [create(task("t", "s", &["n"]))]);
     let bytes = state.encode();
     for end in 0..bytes.len() {
@@ -601,7 +601,7 @@ fn a_large_network_is_filled_encoded_and_decoded_in_parts() {
     let bytes = state.encode();
     assert!(bytes.len() > 400 << 10, "two parts");
     assert!(State::decode(&bytes[..]).expect("just written") == state);
-    // Whichever part is damaged.
+    // Damage is detected in every piece.
     let refused = |bytes: &[u8]| State::decode(bytes).expect_err("damaged").to_string();
     for end in [1, bytes.len() / 2, bytes.len() - 1] {
         let error = refused(&bytes[..end]);
@@ -610,7 +610,7 @@ fn a_large_network_is_filled_encoded_and_decoded_in_parts() {
     let record = 1 + usize::from(bytes[0]);
     for more in [&bytes[..record], &bytes[..]] {
         let error = refused(&[&bytes[..], more].concat());
-        assert!(error.ends_with("something follows its end"), "{error}");
+        assert!(error.ends_with("data follows the end record"), "{error}");
     }
     let twice = [&bytes[..record], &bytes[..]].concat();
     assert!(refused(&twice).ends_with("two headers"));
@@ -660,12 +660,12 @@ fn tasks_created_together_are_as_if_created_one_by_one() {
     });
     assert_eq!(together, after(&state, each));
     // All or none.
-    let (code, message) = refusal(&together, create_many(template, &["c", "b"]));
+    let (code, message) = rejection_of(&together, create_many(template, &["c", "b"]));
     assert_eq!(code, Code::AlreadyExists, "{message}");
 }
 
 #[test]
-fn of_many_assignments_those_that_are_outdated_are_left_out() {
+fn outdated_assignments_in_a_batch_are_skipped() {
     let state = with_service("");
     let state = after(
         &state,
@@ -694,7 +694,7 @@ fn of_many_assignments_those_that_are_outdated_are_left_out() {
     assert_eq!(state.task("b"), meanwhile.task("b"));
     assert_eq!(state.task("d"), meanwhile.task("d"));
     assert!(state.task("c").is_none() && state.task("x").is_none());
-    // What has a node keeps it, whoever decides again.
+    // An assigned task keeps its node, even if it is assigned again.
     let again = after(&state, [assign(&state, &[("a", "w2")]), decided]);
     assert_eq!(again.task("a"), state.task("a"));
 }
@@ -716,12 +716,12 @@ fn as_made(state: &State, id: &str, ids: &[&str]) -> StoreAction {
         service_annotations: spec.annotations.clone().map(Into::into),
         ..task("", id, &["n"])
     };
-    // As it comes out of the log: one with nothing in memory.
+    // Round-trip the template as the log does, so that it shares no memory with the service.
     let template = Task::decode(&*template.encode_to_vec()).expect("ours");
     create_many(template, ids)
 }
 
-/// Whether the specs of these are one in memory with that of the service, or the one it had before.
+/// Returns whether the tasks share the service's current (or `previous`) task spec in memory.
 fn share(state: &State, id: &str, previous: bool, tasks: &[&str]) -> bool {
     let service = state.service(id).expect("exists");
     let spec = match previous {
@@ -741,7 +741,7 @@ fn tasks_share_their_spec_with_their_service() {
     let state = with_service("");
     let state = after(&state, [as_made(&state, "s", &["a", "b"])]);
     assert!(share(&state, "s", false, &["a", "b"]));
-    // What changes a task or only its service leaves it so.
+    // Updating a task or scaling the service keeps the spec shared.
     let mut ends = (**state.task("b").expect("exists")).clone();
     ends.desired_state = TaskState::Shutdown.into();
     let ends = Task::decode(&*ends.encode_to_vec()).expect("ours");
@@ -763,7 +763,7 @@ fn tasks_share_their_spec_with_their_service() {
 }
 
 #[test]
-fn a_snapshot_has_a_spec_once_and_so_has_what_is_restored() {
+fn shared_specs_are_encoded_once_and_stay_shared_after_decoding() {
     let image = "registry.example:5000/some/web:of-a-long-name";
     let made = [
         create(cluster("c")),
@@ -785,7 +785,8 @@ fn a_snapshot_has_a_spec_once_and_so_has_what_is_restored() {
             image,
         ))
     };
-    // a has a spec that its service no longer knows, b the one before, c that of now, g that of no service.
+    // Task a has a spec that its service no longer stores, b the previous spec, c the current spec,
+    // and g the spec of a removed service.
     let state = after(
         &state,
         [remove(ObjectKind::Task, "b"), remove(ObjectKind::Task, "c")],

@@ -1,4 +1,4 @@
-//! Random transactions: what must hold after each of them.
+//! Property tests: the invariants that must hold after each of a series of random transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,29 +18,30 @@ use crate::testing::{
 };
 use crate::{AnyObject, Event, ObjectKind, State};
 
-/// What a random user or component does. Numbers pick from a few IDs, so that things meet.
+/// A random action of a user or component. The numbers select from a few IDs, so that steps
+/// interact.
 #[derive(Clone, Debug)]
 enum Step {
     AddNetwork(u8, Option<u8>),
-    /// One more subnet.
+    /// Adds a subnet to a network.
     Grow(u8),
-    /// A service's first slot gets an address of its own on its first network.
+    /// Gives a service's first slot a static address on its first network.
     Pin(u8, u8),
     AddService(u8, Vec<u8>),
     ChangeService(u8, Vec<u8>, bool),
-    /// A new spec of it: these ports (0: any), at an address or at all, on the nodes of its tasks or on every one.
+    /// Sets a service's ports, each as (number or 0 for any, bound to an address, host mode).
     Publish(u8, Vec<(u8, bool, bool)>),
-    /// Makes a job of it, or runs it again.
+    /// Turns a service into a job, or runs the job again.
     Force(u8),
-    /// A part of a transaction that adds a network, and all parts that there are at once.
+    /// Stages a transaction part that creates a network. `ApplyStaged` applies all staged parts.
     Stage(u8, u8),
     ApplyStaged,
     AddIngress(u8),
     AddTask(u8, u8),
-    /// Of a service, that many from this number on.
+    /// Creates consecutive tasks: (first number, count, service).
     AddTasks(u8, u8, u8),
     Assign(u8, u8),
-    /// From this task on, each to the next node; some as they were some versions ago.
+    /// Assigns consecutive tasks to consecutive nodes, some with an outdated version.
     AssignMany(u8, u8, u8),
     Desire(u8, TaskState),
     Report(u8, TaskState, i64),
@@ -102,7 +103,7 @@ fn ids(prefix: &str, numbers: &[u8]) -> Vec<String> {
         .collect()
 }
 
-/// No scheduler and no agent sees such a task.
+/// Returns whether the task is still NEW, and so invisible to the scheduler and agents.
 fn waits_for_address(task: &Task) -> bool {
     task.state() == TaskState::New
 }
@@ -111,7 +112,7 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
     let name = |prefix: &str, number: &u8| format!("{prefix}{number}");
     Some(match step {
         Step::AddNetwork(n, subnet) => {
-            // Small, so that they are exhausted.
+            // Use small subnets, so that they get exhausted.
             let subnet =
                 subnet.map_or_else(String::new, |s| format!("10.0.0.{}/29", s * 4 / 8 * 8));
             let mut made = network(&name("n", n), &name("net", n), &subnet);
@@ -229,7 +230,7 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
                 let version = state.task(&id).and_then(|task| task.meta?.version);
                 TaskAssignment {
                     task_id: id,
-                    // One that is not as it was seen, now and then.
+                    // Every fifth assignment has an outdated version.
                     expected_version: version.map_or(0, |version| version.index)
                         - u64::from(number % 5 == 4 && version.is_some()),
                     node_id: name("w", &((w + number) % 3)),
@@ -294,7 +295,7 @@ fn action(state: &State, step: &Step) -> Option<StoreAction> {
     })
 }
 
-/// Published ports lead to one service each, and whoever needs a place for them has one, or there is none left.
+/// Asserts that each ingress port belongs to one service, and that revision histories are valid.
 fn check_ports(state: &State) {
     let mut open: BTreeMap<(i32, u32, &str), &str> = BTreeMap::new();
     for service in state.services() {
@@ -323,13 +324,13 @@ fn check_ports(state: &State) {
                 .any(|port| port.publish_mode() == PublishMode::Ingress)
         );
         assert!(service.history.len() <= REVISIONS);
-        let numbers: Vec<u64> = service.history.iter().map(|kept| kept.number).collect();
+        let numbers: Vec<u64> = service.history.iter().map(|revision| revision.number).collect();
         assert!(numbers.is_sorted() && numbers.last().is_none_or(|last| *last < service.revision));
     }
     assert_eq!(state.publishes(), !open.is_empty());
 }
 
-/// Only the last run of a job may go on, and its number is that of no other one.
+/// Asserts that only a job's last run can be in progress, and that run numbers increase.
 fn check_runs(state: &State) {
     for service in state.services() {
         let runs = &service.runs;
@@ -343,15 +344,15 @@ fn check_runs(state: &State) {
     }
 }
 
-/// Nothing is held twice.
-fn check_holdings(state: &State) {
+/// Asserts that no address, VNI or subnet is allocated twice.
+fn check_allocations(state: &State) {
     let mut held = BTreeSet::new();
     for node in state.nodes() {
-        if let Some(place) = &node.ingress {
-            let address = place.addresses.first().expect("it has one").clone();
+        if let Some(attachment) = &node.ingress {
+            let address = attachment.addresses.first().expect("it has one").clone();
             assert!(
-                held.insert((place.network_id.clone(), address)),
-                "{place:?} twice"
+                held.insert((attachment.network_id.clone(), address)),
+                "{attachment:?} twice"
             );
         }
     }
@@ -363,7 +364,7 @@ fn check_holdings(state: &State) {
             );
         }
     }
-    // The tasks of a slot share its own address.
+    // The tasks of a slot share its static address.
     let mut slots = BTreeSet::new();
     for task in state.tasks().filter(|task| holds_addresses(task)) {
         let wanted = task.spec.iter().flat_map(|spec| &spec.networks);
@@ -402,12 +403,12 @@ fn check_holdings(state: &State) {
     }
 }
 
-/// A task has its addresses, or waits for one because there is none.
+/// Asserts that each task either has its addresses or waits because a network is exhausted.
 fn check_waiting(state: &State) {
     for task in state.tasks() {
         let wanted = task.spec.as_ref().map_or(0, |spec| spec.networks.len());
-        // It may be published, too.
-        let published = task.networks.iter().filter(|place| place.ingress).count();
+        // The task may also have an ingress attachment.
+        let published = task.networks.iter().filter(|attachment| attachment.ingress).count();
         assert!(published <= 1);
         let wanted = wanted + published;
         match task.state() {
@@ -443,7 +444,7 @@ fn check_events(events: &[Event], index: u64) {
     }
 }
 
-/// All objects, by kind and ID.
+/// Returns all objects, keyed by kind and ID.
 fn objects(state: &State) -> BTreeMap<(i32, String), AnyObject> {
     let key = |object: &AnyObject| (object.kind() as i32, object.id().to_owned());
     state
@@ -452,7 +453,7 @@ fn objects(state: &State) -> BTreeMap<(i32, String), AnyObject> {
         .collect()
 }
 
-/// What two states differ in leads from the one to the other.
+/// Asserts that applying `changes_since` to `before` yields the objects of `after`.
 fn check_difference(before: &State, after: &State) {
     let mut reached = objects(before);
     for event in after.changes_since(before) {
@@ -487,8 +488,8 @@ proptest! {
         let mut state = State::default().apply(1, &first).expect("valid").state;
         let mut log = vec![first];
         let mut raft_ids: BTreeMap<u64, String> = BTreeMap::new();
-        for (place, steps) in script.iter().enumerate() {
-            let index = place as u64 + 2;
+        for (position, steps) in script.iter().enumerate() {
+            let index = position as u64 + 2;
             let actions = steps.iter().filter_map(|step| action(&state, step));
             let transaction = transaction(actions);
             let before = state.encode();
@@ -508,28 +509,28 @@ proptest! {
                 }
                 Err(_) => {
                     prop_assert_eq!(&before, &state.encode());
-                    state = state.after_refusal(index, &transaction);
+                    state = state.after_rejection(index, &transaction);
                 }
             }
             log.push(transaction);
-            check_holdings(&state);
+            check_allocations(&state);
             check_ports(&state);
             check_runs(&state);
             check_waiting(&state);
-            // Rebuilt from objects alone, indexes and free addresses are the same.
+            // Indexes and free addresses rebuilt from a snapshot must equal the live ones.
             let written = state.encode();
             let read = State::decode(&written[..]).expect("just written");
             prop_assert!(read == state, "{read:#?}\n{state:#?}");
         }
         let middle = script.len() / 2 + 1;
         let mut replica = State::default();
-        for (place, transaction) in log.iter().enumerate() {
-            let index = place as u64 + 1;
+        for (position, transaction) in log.iter().enumerate() {
+            let index = position as u64 + 1;
             replica = match replica.apply(index, transaction) {
                 Ok(applied) => applied.state,
-                Err(_) => replica.after_refusal(index, transaction),
+                Err(_) => replica.after_rejection(index, transaction),
             };
-            if place == middle {
+            if position == middle {
                 check_difference(&replica, &state);
             }
         }
@@ -538,7 +539,7 @@ proptest! {
 }
 
 #[test]
-fn a_node_seen_alive_stays_as_described() {
+fn a_status_observation_keeps_the_node_description() {
     let state = State::default();
     let made = transaction([create(node("w0", "192.0.2.1"))]);
     let state = state.apply(1, &made).expect("valid").state;

@@ -1,6 +1,6 @@
-//! What a node's certificate is still worth, by the replicated state.
+//! Certificate revocation: derives a node's effective role from its certificate and the state.
 //!
-//! Pure, and without a clock: a certificate says from which state it was issued, as an index of the log.
+//! Pure, and needs no clock: each certificate carries the log index at which it was issued.
 
 use swarm_proto::v1::NodeRole;
 
@@ -10,14 +10,15 @@ use crate::State;
 const LAG_MAX: u64 = 1 << 32;
 
 impl State {
-    /// The role that the holder of a certificate has now; `None` if the node was removed from the cluster.
+    /// Returns the current role of a certificate's holder, or `None` if the node was removed.
     ///
-    /// `certified` is the certificate's role, `as_of` the index of the state from which it was issued.
-    /// Whoever knows more decides: a replica that lags behind the certificate takes its word.
-    /// A certificate of a later epoch makes no new manager: a removed one can begin an epoch and certify itself.
-    /// Node IDs are never used again, so a node that this state should know, and does not, was removed.
+    /// `certified` is the certificate's role, and `as_of` the log index at which it was issued.
+    /// The newer source wins: a replica that lags behind `as_of` trusts the certificate. But a
+    /// certificate from a later epoch cannot make a node a manager, because a removed manager can
+    /// begin an epoch and issue its own certificate. Node IDs are never reused, so a node that is
+    /// missing from a state at or after `as_of` was removed.
     #[must_use]
-    pub fn standing(&self, node_id: &str, certified: NodeRole, as_of: u64) -> Option<NodeRole> {
+    pub fn effective_role(&self, node_id: &str, certified: NodeRole, as_of: u64) -> Option<NodeRole> {
         if self.cluster().is_none() {
             return Some(certified);
         }
@@ -63,7 +64,7 @@ mod tests {
         applied.unwrap().state
     }
 
-    /// The state before it, with the role changed.
+    /// Returns the next state, with the role of node "n1" changed.
     fn change(state: &State, role: NodeRole) -> State {
         let changed = Node {
             role: role.into(),
@@ -73,32 +74,32 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_from_before_a_demotion_makes_no_manager_ever_again() {
+    fn a_demotion_permanently_revokes_earlier_manager_certificates() {
         let empty = State::default();
-        assert_eq!(empty.standing("n1", MANAGER, 0), Some(MANAGER));
+        assert_eq!(empty.effective_role("n1", MANAGER, 0), Some(MANAGER));
         let first = apply(&empty, create(cluster("c1")));
         let manager = apply(&first, create(with_role(MANAGER)));
         let old = manager.index();
-        assert_eq!(manager.standing("n1", MANAGER, old), Some(MANAGER));
+        assert_eq!(manager.effective_role("n1", MANAGER, old), Some(MANAGER));
         let demoted = change(&manager, WORKER);
-        assert_eq!(demoted.standing("n1", MANAGER, old), Some(WORKER));
+        assert_eq!(demoted.effective_role("n1", MANAGER, old), Some(WORKER));
         let again = change(&demoted, MANAGER);
-        assert_eq!(again.standing("n1", MANAGER, old), Some(WORKER));
-        assert_eq!(again.standing("n1", MANAGER, again.index()), Some(MANAGER));
-        // A replica that has not come so far believes the newer certificate, and only that.
+        assert_eq!(again.effective_role("n1", MANAGER, old), Some(WORKER));
+        assert_eq!(again.effective_role("n1", MANAGER, again.index()), Some(MANAGER));
+        // A replica that has not applied the second promotion trusts only the newer certificate.
         assert_eq!(
-            demoted.standing("n1", MANAGER, again.index()),
+            demoted.effective_role("n1", MANAGER, again.index()),
             Some(MANAGER)
         );
         let gone = apply(&again, remove(ObjectKind::Node, "n1"));
-        assert_eq!(gone.standing("n1", MANAGER, again.index()), None);
-        // One that does not know the node yet.
-        assert_eq!(first.standing("n1", MANAGER, old), Some(MANAGER));
-        assert_eq!(first.standing("n1", MANAGER, first.index()), None);
+        assert_eq!(gone.effective_role("n1", MANAGER, again.index()), None);
+        // A replica that has not applied the node's creation yet.
+        assert_eq!(first.effective_role("n1", MANAGER, old), Some(MANAGER));
+        assert_eq!(first.effective_role("n1", MANAGER, first.index()), None);
     }
 
     #[test]
-    fn a_new_epoch_makes_no_manager_of_a_certificate_from_before_the_promotion() {
+    fn a_new_epoch_keeps_certificates_from_before_the_promotion_revoked() {
         let first = apply(&State::default(), create(cluster("c1")));
         let worker = apply(&first, create(with_role(WORKER)));
         let promoted = change(&worker, MANAGER);
@@ -106,36 +107,36 @@ mod tests {
             role_since: promoted.index(),
             ..with_role(MANAGER)
         };
-        // The end of a log may have a demotion that no quorum has seen.
+        // The log may end with a demotion that was never committed.
         for before in [promoted.clone(), change(&promoted, WORKER)] {
             let now = std::time::Duration::from_secs(1_000);
             let after = before.begin_epoch(&founder, "10.0.0.1:2377", |_| false, now);
             let after = after.unwrap();
             assert_eq!(
-                after.standing("n1", MANAGER, promoted.index()),
+                after.effective_role("n1", MANAGER, promoted.index()),
                 Some(MANAGER)
             );
-            assert_eq!(after.standing("n1", MANAGER, worker.index()), Some(WORKER));
+            assert_eq!(after.effective_role("n1", MANAGER, worker.index()), Some(WORKER));
         }
     }
 
     #[test]
-    fn a_certificate_of_a_later_epoch_makes_no_manager_of_a_former_one() {
+    fn a_certificate_of_a_later_epoch_does_not_restore_a_former_manager() {
         let first = apply(&State::default(), create(cluster("c1")));
         let manager = apply(&first, create(with_role(MANAGER)));
         let epoch = 1_700_000_000 << 20;
-        assert_eq!(manager.standing("n1", MANAGER, epoch), Some(MANAGER));
+        assert_eq!(manager.effective_role("n1", MANAGER, epoch), Some(MANAGER));
         let removed = apply(&manager, remove(ObjectKind::Node, "n1"));
         for state in [change(&manager, WORKER), removed] {
-            assert_eq!(state.standing("n1", MANAGER, epoch), Some(WORKER));
+            assert_eq!(state.effective_role("n1", MANAGER, epoch), Some(WORKER));
         }
     }
 
     proptest! {
-        /// Every replica, however far behind, takes a manager with its newest certificate for one; and
-        /// from the moment at which it has applied the end of a certificate, it never takes that again.
+        /// Every replica, however far behind, accepts a manager's latest certificate. Once a
+        /// replica has applied a certificate's revocation, it never accepts that certificate again.
         #[test]
-        fn leaders_are_heard_by_all_and_former_ones_by_none_that_knows(
+        fn replicas_accept_current_managers_and_reject_those_known_to_be_revoked(
             roles in proptest::collection::vec(any::<bool>(), 1..12),
             quiet in 0_usize..3,
         ) {
@@ -143,7 +144,7 @@ mod tests {
             states.push(apply(&states[0], create(cluster("c1"))));
             let role = |manager| if manager { MANAGER } else { WORKER };
             states.push(apply(&states[1], create(with_role(role(roles[0])))));
-            // Each role with the state that it began in, and the one that its newest certificate is from.
+            // Each period in a role: (is manager, start index, index of its latest certificate).
             let first = states[2].index();
             let mut lives = vec![(roles[0], first, first)];
             for &next in &roles {
@@ -162,7 +163,7 @@ mod tests {
             for (place, &(manager, _, as_of)) in lives.iter().enumerate() {
                 let over = lives.get(place + 1).map_or(u64::MAX, |&(_, since, _)| since);
                 for state in &states {
-                    let granted = state.standing("n1", role(manager), as_of);
+                    let granted = state.effective_role("n1", role(manager), as_of);
                     let expected = manager && state.index() < over;
                     prop_assert_eq!(granted, Some(role(expected)), "{} at {}", as_of, state.index());
                 }

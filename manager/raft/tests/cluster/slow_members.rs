@@ -1,4 +1,4 @@
-//! How long members wait for one another: as long as something moves, and nobody for a third.
+//! Tests of slow members: a transfer continues while it makes progress, and blocks no other member.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use swarm_store::{Consensus, Member, MembershipError};
 
 use crate::lab::*;
 
-/// A member at an address where nobody answers.
-fn nobody(lab: &Lab) -> Member {
+/// Returns a member at an address where nothing listens.
+fn unreachable_member(lab: &Lab) -> Member {
     Member {
         raft_id: 9,
         node_id: "n9".into(),
@@ -20,12 +20,12 @@ fn nobody(lab: &Lab) -> Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_cannot_be_reached_keeps_nobody_from_coming_or_going() {
+async fn an_unreachable_learner_blocks_no_membership_change() {
     let lab = Lab::new();
     let hosts = lab.cluster(3, |_| {}).await;
     let lead = leader(&hosts).await;
     let leading = hosts[lead].node().clone();
-    let joiner = nobody(&lab);
+    let joiner = unreachable_member(&lab);
     let joining = tokio::spawn({
         let leading = leading.clone();
         async move { leading.add_member(joiner).await }
@@ -47,12 +47,12 @@ async fn one_that_cannot_be_reached_keeps_nobody_from_coming_or_going() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_that_takes_nothing_is_given_up() {
+async fn a_stalled_learner_is_removed() {
     let lab = Lab::new();
     let hosts = lab
         .cluster(1, |config| config.stall = Duration::from_millis(300))
         .await;
-    let refused = within("giving up", hosts[0].node().add_member(nobody(&lab))).await;
+    let refused = within("giving up", hosts[0].node().add_member(unreachable_member(&lab))).await;
     assert!(
         matches!(refused, Err(MembershipError::Failed(_))),
         "{refused:?}"
@@ -61,7 +61,7 @@ async fn a_learner_that_takes_nothing_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_state_crosses_a_slow_line_as_long_as_it_moves() {
+async fn a_slow_snapshot_transfer_succeeds_while_it_makes_progress() {
     let configure = |config: &mut swarm_raft::RaftConfig| {
         often_snapshots(config);
         config.stall = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! What managers tell each other of members, and how they refuse.
+//! Responses between managers: conversion of members to and from protobuf, and error statuses.
 
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{AllocateRaftId, RaftMember, RaftPeer, StoreAction};
@@ -6,10 +6,10 @@ use swarm_store::Member;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::transport::{EXPELLED, LEADER, REFUSED, not_done};
+use crate::transport::{EXPELLED, LEADER, REFUSED, was_not_executed};
 
-/// A member on its way to a follower that asks.
-pub(crate) fn sent(member: Member) -> RaftMember {
+/// Converts a member to its protobuf form.
+pub(crate) fn member_to_proto(member: Member) -> RaftMember {
     RaftMember {
         voter: member.voter,
         reachable: member.reachable,
@@ -17,7 +17,7 @@ pub(crate) fn sent(member: Member) -> RaftMember {
     }
 }
 
-pub(crate) fn received(member: RaftMember) -> Member {
+pub(crate) fn member_from_proto(member: RaftMember) -> Member {
     let peer = member.peer.unwrap_or_default();
     Member {
         raft_id: peer.raft_id,
@@ -28,9 +28,9 @@ pub(crate) fn received(member: RaftMember) -> Member {
     }
 }
 
-/// Whether another attempt would be answered the same.
-pub(crate) fn hopeless(status: &Status) -> bool {
-    !not_done(status)
+/// Returns whether a retry would fail with the same error.
+pub(crate) fn is_permanent(status: &Status) -> bool {
+    !was_not_executed(status)
         && matches!(
             status.code(),
             Code::PermissionDenied
@@ -40,7 +40,7 @@ pub(crate) fn hopeless(status: &Status) -> bool {
         )
 }
 
-/// An answer that says that nothing was done, and where the leader is.
+/// Builds an error that marks the request as not executed, with the leader's address if known.
 pub(crate) fn refused(reason: &str, leader: Option<String>) -> Status {
     let mut status = Status::unavailable(reason);
     let metadata = status.metadata_mut();
@@ -51,29 +51,29 @@ pub(crate) fn refused(reason: &str, leader: Option<String>) -> Status {
     status
 }
 
-/// Why this member itself did not do what only a leader can.
+/// The failure of a leader-only operation on this member.
 #[derive(Clone)]
-pub(crate) enum NotHere<E> {
-    /// Another leads, at this address if known. Nothing has been done.
-    Elsewhere(Option<String>),
-    /// Done with, one way or another.
+pub(crate) enum LocalError<E> {
+    /// This member is not the leader, so nothing was done. Holds the leader's address if known.
+    NotLeader(Option<String>),
+    /// The operation ended with a final error.
     Failed(E),
 }
 
-/// Why asking another did not lead to a success.
-pub(crate) enum NotThere<E> {
-    /// Nothing has been done; perhaps the leader is at this address.
-    TryAgain(String, Option<String>),
-    /// Nothing has been done: this node is no manager, as that one sees it.
+/// The failure of a request forwarded to another manager.
+pub(crate) enum RemoteError<E> {
+    /// Nothing was done, so a retry is safe. Holds the reason, and the leader's address if known.
+    Retry(String, Option<String>),
+    /// Nothing was done: the remote manager does not consider this node a manager.
     Denied(String),
     Failed(E),
 }
 
-impl<E> From<NotHere<E>> for NotThere<E> {
-    fn from(error: NotHere<E>) -> Self {
+impl<E> From<LocalError<E>> for RemoteError<E> {
+    fn from(error: LocalError<E>) -> Self {
         match error {
-            NotHere::Elsewhere(leader) => Self::TryAgain("none is known".to_owned(), leader),
-            NotHere::Failed(error) => Self::Failed(error),
+            LocalError::NotLeader(leader) => Self::Retry("none is known".to_owned(), leader),
+            LocalError::Failed(error) => Self::Failed(error),
         }
     }
 }
@@ -86,7 +86,7 @@ pub(crate) fn peer_of(member: Member) -> RaftPeer {
     }
 }
 
-/// An answer to a member that has been taken out of the group for good.
+/// Builds the error for a member that was permanently removed from the group.
 pub(crate) fn expelled(reason: String) -> Status {
     let mut status = Status::failed_precondition(reason);
     let metadata = status.metadata_mut();
@@ -94,7 +94,7 @@ pub(crate) fn expelled(reason: String) -> Status {
     status
 }
 
-/// The action that gives a node its raft ID.
+/// Builds the action that allocates a Raft ID for a node.
 pub(crate) fn allocation(node_id: &str, addr: &str) -> StoreAction {
     StoreAction {
         action: Some(Action::AllocateRaftId(AllocateRaftId {

@@ -1,14 +1,14 @@
-//! The raft log in a database: how entries, vote and mark are laid out in it.
+//! The on-disk layout of the Raft log: entries, vote and durability mark.
 //!
-//! One record per append, cut at 6 KiB, under the first entry's index; a larger
-//! entry spans several keys. Larger values would make sled's leaf pages outgrow
-//! a segment quarter, and such pages move to `blobs/`, which sled never syncs.
-//! Everything here waits for the disk; writes come from the one writer.
+//! Each append is stored in records of at most 6 KiB, keyed by the index of their first entry; a
+//! larger entry spans several keys. Larger values would make sled's leaf pages exceed a quarter of
+//! a segment, and such pages move to `blobs/`, which sled never syncs. All functions here block on
+//! the disk, and only the log's single writer writes.
 //!
-//! A small file beside the database, the mark, remembers how far the log was
-//! durable: sled takes a damaged tail for a torn one and forgets it silently.
-//! Damage elsewhere can bring back older versions of pages, each of which opens:
-//! so each record says which entry it follows.
+//! sled silently drops a corrupt tail as if it were a torn write. To detect this, a small file
+//! beside the database, the mark, records how far the log was durable. Corruption elsewhere can
+//! bring back older versions of pages that still decrypt, so each record also names the entry that
+//! precedes it.
 
 use std::io;
 use std::ops::{Bound, RangeInclusive};
@@ -24,19 +24,19 @@ use crate::error::DiskError;
 use crate::types::{Entry, LogId, Vote, decode, encode};
 use swarm_identity::seal::{OVERHEAD, Sealer};
 
-/// No value in sled is longer.
+/// Maximum size of a sled value in bytes.
 const RECORD_MAX: usize = 6 * 1024;
-/// What fits into a record: its seal and its head take the rest.
-const PAYLOAD_MAX: usize = RECORD_MAX - OVERHEAD - Head::BYTES;
-/// What stands before each entry of a record that holds whole ones.
+/// Maximum payload of a record in bytes, after the encryption overhead and the header.
+const PAYLOAD_MAX: usize = RECORD_MAX - OVERHEAD - RecordHeader::BYTES;
+/// Size of the length prefix before each entry in a record of whole entries.
 const LENGTH: usize = size_of::<u32>();
-/// The longest entry that fits whole into a record. A longer one is cut into pieces of this
-/// length, so that there are always two or more of them: one alone would be read as whole entries.
+/// Size of the largest entry that fits into one record. A larger entry is split into pieces of this
+/// size, which guarantees at least two: a single piece would be parsed as whole entries.
 pub(crate) const PIECE_MAX: usize = PAYLOAD_MAX - LENGTH;
-/// sled's page cache; its default is a gibibyte.
+/// Size of sled's page cache in bytes; sled's default is 1 GiB.
 const CACHE_BYTES: u64 = 64 << 20;
 
-/// What was found on disk.
+/// The log state recovered from disk.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) purged: Option<LogId>,
@@ -45,7 +45,7 @@ pub(crate) struct Recovered {
     pub(crate) committed: Option<LogId>,
 }
 
-/// The database, open.
+/// The open database of the Raft log.
 pub(crate) struct LogDatabase {
     host: Arc<dyn swarm_disk::Disk>,
     log: Box<dyn Tree>,
@@ -57,7 +57,7 @@ pub(crate) struct LogDatabase {
     sealer: Sealer,
 }
 
-/// Key of a record: first index and part, both big-endian, so that order of keys is order of entries.
+/// Builds a record's key: first index and part number, big-endian so that keys sort in log order.
 fn key(index: u64, part: u16) -> [u8; 10] {
     let mut key = [0; 10];
     key[..8].copy_from_slice(&index.to_be_bytes());
@@ -77,11 +77,11 @@ fn key_name(index: u64, part: u16) -> String {
     format!("raft_log/{index}.{part}")
 }
 
-fn place(tree: &str, key: &[u8]) -> Vec<u8> {
+fn associated_data(tree: &str, key: &[u8]) -> Vec<u8> {
     [tree.as_bytes(), b"/", key].concat()
 }
 
-/// A place in the log: the index behind an entry, and the entry's term. Nothing before: zeros.
+/// A position in the log: the index after an entry, and that entry's term. Zeros for an empty log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LogPosition {
     next: u64,
@@ -97,19 +97,19 @@ impl From<Option<LogId>> for LogPosition {
     }
 }
 
-/// What stands before the payload of a record. A database that has lost some of its pages shows
-/// older versions of them: each opens, but they do not fit together.
+/// The header before a record's payload. A database that has lost pages returns older versions of
+/// them, which still decrypt; the header reveals that they are inconsistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Head {
-    /// How many keys the entry spans.
+struct RecordHeader {
+    /// Number of keys that the entry spans.
     parts: u16,
-    /// What the record follows.
+    /// The end of the log before this record.
     after: LogPosition,
-    /// Of its first entry.
+    /// Term of the record's first entry.
     term: u64,
 }
 
-impl Head {
+impl RecordHeader {
     const BYTES: usize = 2 + 3 * 8;
 
     fn encode(self) -> Vec<u8> {
@@ -136,11 +136,11 @@ impl Head {
     }
 }
 
-/// How far the log was durable.
+/// The durability mark: the end of the log and the vote at the last sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     end: LogPosition,
-    /// Of the last vote that was saved.
+    /// Term of the last saved vote.
     vote: u64,
 }
 
@@ -157,10 +157,10 @@ impl Mark {
 
 /// One record of the log tree.
 enum LogRecord {
-    /// Whole entries from this index on.
-    Entries(Head, Vec<Entry>),
+    /// One or more whole entries.
+    Entries(RecordHeader, Vec<Entry>),
     /// The first piece of an entry that spans several keys.
-    FirstPart(Head, Vec<u8>),
+    FirstPart(RecordHeader, Vec<u8>),
 }
 
 impl LogDatabase {
@@ -191,14 +191,14 @@ impl LogDatabase {
                 return Err(DiskError::damaged(
                     &mark_path,
                     "the mark",
-                    "it is missing beside a log",
+                    "the file is missing, but the log is not empty",
                 ));
             }
-            // Whole before anything is written to the log: later it is overwritten in its place,
-            // within one sector.
+            // Create the mark atomically before the first log write. Later updates overwrite it in
+            // place, within one sector.
             let first = seal_mark(&sealer, Mark::default());
-            let aside = dir.join("log.mark.writing");
-            swarm_disk::replace(&*host, &mark_path, &aside, &[&first])
+            let temp_path = dir.join("log.mark.writing");
+            swarm_disk::replace(&*host, &mark_path, &temp_path, &[&first])
                 .await
                 .map_err(|e| DiskError::io("write", &mark_path, e))?;
         }
@@ -215,7 +215,7 @@ impl LogDatabase {
             sealer,
             host,
         };
-        // The names of what is in it.
+        // Make the directory's entries durable.
         disk.host
             .sync_dir(dir)
             .await
@@ -237,7 +237,7 @@ impl LogDatabase {
         Ok((disk, recovered))
     }
 
-    /// The file that errors are about.
+    /// Returns the path of the database file, for error messages.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -259,7 +259,7 @@ impl LogDatabase {
             let (first, part) = parse_key(&raw_key)
                 .ok_or_else(|| self.damaged("raft_log/?".into(), "a key of another form"))?;
             if part != 0 && first < floor {
-                // Deleting what is purged was cut short.
+                // Left over from an interrupted purge.
                 continue;
             }
             let (head, entries) = match self.open_record(first, part, &value)? {
@@ -268,7 +268,7 @@ impl LogDatabase {
                 LogRecord::FirstPart(head, begun) => {
                     match self.join_parts(first, head, begun, &mut records)? {
                         Some(entry) => (head, vec![entry]),
-                        // A crash cut the entry short before it was acknowledged.
+                        // A crash interrupted the write before the entry was acknowledged.
                         None if first >= mark.end.next => {
                             self.remove_from(first)?;
                             break;
@@ -284,7 +284,7 @@ impl LogDatabase {
                 return Err(self.damaged(
                     key_name(first, 0),
                     format!(
-                        "it follows an entry of term {}, but one of term {} is before it",
+                        "it expects a preceding entry of term {}, but that entry has term {}",
                         head.after.term, after.term
                     ),
                 ));
@@ -292,17 +292,18 @@ impl LogDatabase {
             for entry in entries {
                 let id = entry.log_id();
                 if id.index < floor {
-                    // Purged; it shares a record, or deleting it was cut short.
+                    // Purged, but it shares a record with later entries or the purge was
+                    // interrupted.
                     continue;
                 }
                 let after = LogPosition::from(found.last);
                 let reason = if id.index > after.next {
                     format!("entry {} is missing before entry {}", after.next, id.index)
                 } else if id.index < after.next {
-                    format!("entry {} is there twice", id.index)
+                    format!("entry {} appears twice", id.index)
                 } else if id.leader_id.term < after.term {
                     format!(
-                        "entry {} is of an earlier term than the one before",
+                        "entry {} has an earlier term than the preceding entry",
                         id.index
                     )
                 } else {
@@ -328,7 +329,7 @@ impl LogDatabase {
             return Err(self.damaged(
                 "raft_meta/vote".into(),
                 format!(
-                    "the vote is of term {term}, but one of term {} was saved",
+                    "the vote has term {term}, but a vote of term {} was saved",
                     mark.vote
                 ),
             ));
@@ -336,14 +337,14 @@ impl LogDatabase {
         Ok(found)
     }
 
-    /// The entry that was the last durable one must still be what it was.
+    /// Checks that the last durable entry still has the term recorded in the mark.
     fn check_mark(&self, mark: Mark, last: Option<LogId>) -> Result<(), DiskError> {
         let here = LogPosition::from(last);
         if here.next == mark.end.next && here.term != mark.end.term {
             return Err(self.damaged(
                 key_name(here.next.saturating_sub(1), 0),
                 format!(
-                    "the entry is of term {}, but one of term {} was durable there",
+                    "the entry has term {}, but an entry of term {} was synced at this index",
                     here.term, mark.end.term
                 ),
             ));
@@ -351,19 +352,19 @@ impl LogDatabase {
         Ok(())
     }
 
-    /// Adds entries behind this one. Durable after the next [`LogDatabase::sync`].
+    /// Appends entries after the entry `after`. They are durable after [`LogDatabase::sync`].
     pub(crate) fn append(&self, after: Option<LogId>, entries: &[Entry]) -> Result<(), DiskError> {
         self.append_after(after.into(), entries)
     }
 
     fn append_after(&self, mut after: LogPosition, entries: &[Entry]) -> Result<(), DiskError> {
-        let head = |after: LogPosition, entry: &Entry| Head {
+        let head = |after: LogPosition, entry: &Entry| RecordHeader {
             parts: 1,
             after,
             term: entry.log_id().leader_id.term,
         };
         // The record that is being filled: its first index, its head, its payload.
-        let mut record: Option<(u64, Head, Vec<u8>)> = None;
+        let mut record: Option<(u64, RecordHeader, Vec<u8>)> = None;
         for entry in entries {
             let id = entry.log_id();
             let bytes =
@@ -392,17 +393,17 @@ impl LogDatabase {
         }
     }
 
-    fn put_record(&self, first: u64, head: Head, payload: &[u8]) -> Result<(), DiskError> {
+    fn put_record(&self, first: u64, head: RecordHeader, payload: &[u8]) -> Result<(), DiskError> {
         let key = key(first, 0);
         self.put(&*self.log, &key, self.seal_part(&key, head, payload))
     }
 
-    fn put_parts(&self, index: u64, head: Head, bytes: &[u8]) -> Result<(), DiskError> {
+    fn put_parts(&self, index: u64, head: RecordHeader, bytes: &[u8]) -> Result<(), DiskError> {
         let pieces = bytes.chunks(PIECE_MAX);
         let parts = u16::try_from(pieces.len()).map_err(|_| {
             DiskError::io("split an entry", &self.path, io::ErrorKind::FileTooLarge)
         })?;
-        let head = Head { parts, ..head };
+        let head = RecordHeader { parts, ..head };
         let changes = (0..parts).zip(pieces).map(|(part, piece)| {
             let key = key(index, part);
             (key.to_vec(), Some(self.seal_part(&key, head, piece)))
@@ -412,9 +413,9 @@ impl LogDatabase {
             .map_err(|e| self.failed("write", e))
     }
 
-    fn seal_part(&self, key: &[u8], head: Head, payload: &[u8]) -> Vec<u8> {
+    fn seal_part(&self, key: &[u8], head: RecordHeader, payload: &[u8]) -> Vec<u8> {
         let plain = [&head.encode(), payload].concat();
-        self.sealer.seal(&place("raft_log", key), &plain)
+        self.sealer.seal(&associated_data("raft_log", key), &plain)
     }
 
     fn put(&self, tree: &dyn Tree, key: &[u8], value: Vec<u8>) -> Result<(), DiskError> {
@@ -429,13 +430,13 @@ impl LogDatabase {
         self.log.range(from, to)
     }
 
-    fn open_part(&self, index: u64, part: u16, value: &[u8]) -> Result<(Head, Vec<u8>), DiskError> {
+    fn open_part(&self, index: u64, part: u16, value: &[u8]) -> Result<(RecordHeader, Vec<u8>), DiskError> {
         let plain = self
             .sealer
-            .open(&place("raft_log", &key(index, part)), value)
+            .open(&associated_data("raft_log", &key(index, part)), value)
             .map_err(|e| self.damaged(key_name(index, part), e))?;
-        match plain.split_first_chunk::<{ Head::BYTES }>() {
-            Some((head, payload)) => Ok((Head::decode(head), payload.to_vec())),
+        match plain.split_first_chunk::<{ RecordHeader::BYTES }>() {
+            Some((head, payload)) => Ok((RecordHeader::decode(head), payload.to_vec())),
             None => Err(self.damaged(key_name(index, part), "too short")),
         }
     }
@@ -443,7 +444,7 @@ impl LogDatabase {
     fn open_record(&self, first: u64, part: u16, value: &[u8]) -> Result<LogRecord, DiskError> {
         let (head, payload) = self.open_part(first, part, value)?;
         if part != 0 {
-            return Err(self.damaged(key_name(first, part), "a part without its beginning"));
+            return Err(self.damaged(key_name(first, part), "the first part of the entry is missing"));
         }
         if head.parts > 1 {
             return Ok(LogRecord::FirstPart(head, payload));
@@ -453,11 +454,11 @@ impl LogDatabase {
             .map_err(|reason| self.damaged(key_name(first, 0), reason))
     }
 
-    /// The entry that begins like this; `None` when the log ends before its last part.
+    /// Reassembles an entry from its parts. Returns `None` if the log ends before the last part.
     fn join_parts(
         &self,
         index: u64,
-        head: Head,
+        head: RecordHeader,
         begun: Vec<u8>,
         records: &mut Pairs,
     ) -> Result<Option<Entry>, DiskError> {
@@ -472,7 +473,7 @@ impl LogDatabase {
             }
             let (of, piece) = self.open_part(index, part, &value)?;
             if of != head {
-                return Err(self.damaged(key_name(index, part), "a part of another entry"));
+                return Err(self.damaged(key_name(index, part), "the part belongs to another entry"));
             }
             bytes.extend_from_slice(&piece);
         }
@@ -481,8 +482,8 @@ impl LogDatabase {
             .map_err(|reason| self.damaged(key_name(index, 0), reason))
     }
 
-    /// The entries with these indexes that are there, in order; stops after the
-    /// one with which `max_bytes` are reached.
+    /// Reads the existing entries in `wanted`, in order. Stops after the entry that reaches
+    /// `max_bytes`.
     pub(crate) fn read(
         &self,
         wanted: RangeInclusive<u64>,
@@ -498,7 +499,7 @@ impl LogDatabase {
             Some(item) => {
                 let (raw_key, _) = item.map_err(|e| self.read_failed(e))?;
                 match parse_key(&raw_key) {
-                    // A part further on: that entry is before `from`.
+                    // A key with a non-zero part number belongs to an entry before `from`.
                     Some((first, 0)) => first,
                     _ => from,
                 }
@@ -537,7 +538,7 @@ impl LogDatabase {
     /// Removes everything after `keep` (everything for `None`).
     pub(crate) async fn truncate_after(&self, keep: Option<LogId>) -> Result<(), DiskError> {
         let end = LogPosition::from(keep);
-        // Lowered durably before anything disappears.
+        // Lower the mark durably before deleting any entry.
         let mark = self.read_mark()?;
         if mark.end.next > end.next {
             self.write_mark(Mark { end, ..mark })?;
@@ -570,7 +571,8 @@ impl LogDatabase {
         Ok(())
     }
 
-    /// From the end: a crash leaves an entry without its end, never an end without its beginning.
+    /// Removes all records from `index` on, last first. A crash can then leave an entry without its
+    /// last parts, but never without its first part.
     fn remove_from(&self, index: u64) -> Result<(), DiskError> {
         self.remove(
             self.records(Bound::Included(&key(index, 0)), Bound::Unbounded)
@@ -589,15 +591,15 @@ impl LogDatabase {
         Ok(())
     }
 
-    /// Forgets everything up to `upto`. The marker goes first: entries that a
-    /// crash leaves behind are below it and count as gone.
+    /// Deletes all entries up to `upto`. The purge marker is written first, so entries left behind
+    /// by a crash count as purged.
     pub(crate) fn purge(&self, upto: &LogId, last: u64) -> Result<(), DiskError> {
         self.write_meta("purged", upto)?;
         if last <= upto.index {
             let end = key(upto.index, u16::MAX);
             return self.remove(self.records(Bound::Unbounded, Bound::Included(&end)));
         }
-        // A record ends where the next begins; the one that `upto` lies in stays.
+        // A record ends where the next begins. Keep the record that holds the entry after `upto`.
         let mut record: Vec<Vec<u8>> = Vec::new();
         let end = key(upto.index + 1, 0);
         for item in self.records(Bound::Unbounded, Bound::Included(&end)) {
@@ -617,7 +619,7 @@ impl LogDatabase {
         self.write_meta("vote", vote)
     }
 
-    /// Saves how far entries are known to be committed: a hint that need not be durable.
+    /// Saves the last known committed entry. This is only a hint and need not be durable.
     pub(crate) fn save_committed(&self, committed: &Option<LogId>) -> Result<(), DiskError> {
         match committed {
             Some(committed) => self.write_meta("committed", committed),
@@ -629,7 +631,7 @@ impl LogDatabase {
         let bytes = encode(value).map_err(|e| DiskError::io("encode", &self.path, e))?;
         let sealed = self
             .sealer
-            .seal(&place("raft_meta", name.as_bytes()), &bytes);
+            .seal(&associated_data("raft_meta", name.as_bytes()), &bytes);
         self.put(&*self.meta, name.as_bytes(), sealed)
     }
 
@@ -647,12 +649,12 @@ impl LogDatabase {
         };
         let bytes = self
             .sealer
-            .open(&place("raft_meta", name.as_bytes()), &value)
+            .open(&associated_data("raft_meta", name.as_bytes()), &value)
             .map_err(|e| self.damaged(key(), e))?;
         decode(&bytes).map(Some).map_err(|e| self.damaged(key(), e))
     }
 
-    /// Returns when everything written so far is on the disk itself.
+    /// Makes all earlier writes durable.
     pub(crate) async fn sync(&self) -> Result<(), DiskError> {
         self.db
             .sync()
@@ -660,8 +662,8 @@ impl LogDatabase {
             .map_err(|e| self.failed("fdatasync", e))
     }
 
-    /// Remembers how far the log is durable. Not synced: after a power cut it may be older,
-    /// never newer than the log.
+    /// Writes the durability mark without syncing it. After a power cut the mark may lag behind the
+    /// log, but is never ahead of it.
     pub(crate) fn write_mark(&self, mark: Mark) -> Result<(), DiskError> {
         self.mark
             .write_at(&seal_mark(&self.sealer, mark), 0)
@@ -680,7 +682,7 @@ impl LogDatabase {
             .map_err(|e| damaged(e.to_string()))?;
         let plain: [u8; Mark::BYTES] = plain
             .try_into()
-            .map_err(|_| damaged("of another length".into()))?;
+            .map_err(|_| damaged("wrong length".into()))?;
         let number = |at: usize| {
             let bytes = plain[at..at + 8].try_into();
             u64::from_le_bytes(bytes.expect("a range of eight"))
@@ -694,13 +696,13 @@ impl LogDatabase {
         })
     }
 
-    /// The records as they are, to bring back older ones.
+    /// Returns the raw log tree, so that tests can restore old records.
     #[cfg(test)]
     pub(crate) fn raw(&self) -> &dyn Tree {
         &*self.log
     }
 
-    /// One on which the next sync cannot be completed.
+    /// Reopens the mark file read-only, so that the next mark write fails.
     #[cfg(test)]
     pub(crate) fn failing(self) -> Self {
         let mark = std::fs::File::open(&self.mark_path).unwrap();
@@ -726,7 +728,7 @@ fn seal_mark(sealer: &Sealer, mark: Mark) -> Vec<u8> {
     sealer.seal(b"log.mark", &numbers.map(u64::to_le_bytes).concat())
 }
 
-/// Takes the entries out of a record that begins with entry `first`, each behind its length.
+/// Parses the length-prefixed entries of a record that starts at index `first`.
 pub(crate) fn parse_entries(first: u64, payload: &[u8]) -> Result<Vec<Entry>, String> {
     let mut rest = payload;
     let mut entries = Vec::new();
@@ -737,7 +739,7 @@ pub(crate) fn parse_entries(first: u64, payload: &[u8]) -> Result<Vec<Entry>, St
             .split_at_checked(u32::from_le_bytes(*length) as usize)
             .ok_or("cut short")?;
         entries.push(decode_entry(next, bytes)?);
-        next = next.checked_add(1).ok_or("its entries have no numbers")?;
+        next = next.checked_add(1).ok_or("entry index overflow")?;
         rest = tail;
     }
     Ok(entries)
@@ -747,11 +749,11 @@ fn decode_entry(expected: u64, bytes: &[u8]) -> Result<Entry, String> {
     let entry: Entry = decode(bytes).map_err(|e| e.to_string())?;
     match entry.log_id().index {
         index if index == expected => Ok(entry),
-        index => Err(format!("entry {index} where {expected} belongs")),
+        index => Err(format!("expected entry {expected}, found entry {index}")),
     }
 }
 
-/// What an entry counts for in limits of bytes.
+/// Returns the approximate size of an entry in bytes, for size limits.
 pub(crate) fn entry_size(entry: &Entry) -> usize {
     const FIXED: usize = 64;
     match &entry.payload {

@@ -1,4 +1,4 @@
-//! Which member of which group a data directory belongs to: one small sealed file.
+//! The member file: a small encrypted file with the cluster, node and Raft ID of a Raft directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,13 +14,13 @@ use swarm_identity::seal::Sealer;
 
 const FILE: &str = "member";
 
-/// Written when the member has its raft ID; never changed but for `remotes`.
+/// The content of the member file, written once the member has a Raft ID. Only `remotes` changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Membership {
+pub(crate) struct MemberFile {
     pub(crate) cluster_id: String,
     pub(crate) node_id: String,
     pub(crate) raft_id: u64,
-    /// Addresses of other managers, for a join that was cut short.
+    /// Addresses of other managers, to resume an interrupted join.
     pub(crate) remotes: Vec<String>,
 }
 
@@ -28,12 +28,12 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
 
-/// Reads the file; `None` when there is none.
+/// Reads the member file. Returns `None` if it does not exist.
 pub(crate) fn load(
     disk: &dyn Disk,
     dir: &Path,
     sealer: &Sealer,
-) -> Result<Option<Membership>, DiskError> {
+) -> Result<Option<MemberFile>, DiskError> {
     let path = path(dir);
     let sealed = match disk.read(&path) {
         Ok(sealed) => sealed,
@@ -48,42 +48,41 @@ pub(crate) fn load(
         .map_err(|e| DiskError::damaged(&path, "the member", e))
 }
 
-/// Writes the file, durably.
+/// Writes the member file durably.
 pub(crate) async fn save(
     disk: &dyn Disk,
     dir: &Path,
     sealer: &Sealer,
-    member: &Membership,
+    member: &MemberFile,
 ) -> Result<(), DiskError> {
     let path = path(dir);
-    let aside = dir.join("member.writing");
+    let temp_path = dir.join("member.writing");
     let plain = encode(member).map_err(|e| DiskError::io("encode", &path, e))?;
     let sealed = sealer.seal(FILE.as_bytes(), &plain);
     if Bug::OldRaftId.is_back() {
         let beside = dir.with_extension("member");
         let _ = swarm_disk::replace(disk, &beside, &dir.with_extension("new"), &[&sealed]).await;
     }
-    swarm_disk::replace(disk, &path, &aside, &[&sealed])
+    swarm_disk::replace(disk, &path, &temp_path, &[&sealed])
         .await
         .map_err(|e| DiskError::io("write", &path, e))
 }
 
-/// The member that this node was before `dir` was lost.
+/// Returns this node's member file from before `dir` was lost. Only for [`Bug::OldRaftId`].
 pub(crate) fn before(
     disk: &dyn Disk,
     dir: &Path,
     sealer: &Sealer,
     node: &str,
-) -> Option<Membership> {
+) -> Option<MemberFile> {
     let sealed = disk.read(&dir.with_extension("member")).ok()?;
     let plain = sealer.open(FILE.as_bytes(), &sealed).ok()?;
-    decode::<Membership>(&plain)
+    decode::<MemberFile>(&plain)
         .ok()
         .filter(|member| member.node_id == node)
 }
 
-/// Makes `dir` ready for a new member. What an attempt that never got so far as
-/// to be a member has left there is removed.
+/// Prepares `dir` for a new member, removing the leftovers of an unfinished bootstrap or join.
 pub(crate) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     if disk.exists(&path(dir)) {
         return Err(StartError::NotEmpty(dir.to_owned()));
@@ -107,14 +106,14 @@ pub(crate) fn prepare(disk: &dyn Disk, dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Reads the file of a directory that must belong to this node of this cluster.
+/// Reads the member file and checks that it belongs to this node and cluster.
 pub(crate) fn expect(
     disk: &dyn Disk,
     dir: &Path,
     sealer: &Sealer,
     cluster_id: &str,
     node_id: &str,
-) -> Result<Membership, StartError> {
+) -> Result<MemberFile, StartError> {
     let member = load(disk, dir, sealer)?.ok_or_else(|| StartError::Empty(dir.to_owned()))?;
     if member.cluster_id == cluster_id && member.node_id == node_id {
         return Ok(member);

@@ -1,4 +1,4 @@
-//! Many who read at once share one question to the leader.
+//! Batches concurrent reads into one read-index request.
 
 use std::sync::Arc;
 
@@ -7,30 +7,30 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use swarm_store::ReadError;
 
-use super::answers::NotHere;
+use super::responses::LocalError;
 
-/// Rounds of asking a quorum whether this one still leads. One at a time: whoever comes while one
-/// is under way may not use it, because it may have begun before what the reader knows of was
-/// committed. All that come meanwhile share the next.
+/// Rounds in which a quorum confirms this member's leadership, one round at a time. A reader cannot
+/// use a round in progress, which may have begun before a commit that the reader has seen. All
+/// readers that arrive during a round share the next one.
 #[derive(Default)]
 pub(crate) struct ReadRounds {
-    /// The round that has not begun.
+    /// The next round, which has not started yet.
     next: Mutex<Option<ReadRound>>,
     turn: tokio::sync::Mutex<()>,
 }
 
 impl ReadRounds {
-    /// The round to wait for; it runs while somebody does.
+    /// Returns the next round. It makes progress only while a reader polls it.
     pub(crate) fn join(
         self: &Arc<Self>,
-        ask: impl Future<Output = Result<u64, NotHere<ReadError>>> + Send + 'static,
+        ask: impl Future<Output = Result<u64, LocalError<ReadError>>> + Send + 'static,
     ) -> ReadRound {
         let rounds = self.clone();
         let mut next = self.next.lock();
         next.get_or_insert_with(|| {
             let round = async move {
                 let _turn = rounds.turn.lock().await;
-                // From here on it is too late to join.
+                // Readers that arrive from now on need a new round.
                 rounds.next.lock().take();
                 ask.await
             };
@@ -40,7 +40,7 @@ impl ReadRounds {
     }
 }
 
-pub(crate) type ReadRound = Shared<BoxFuture<'static, Result<u64, NotHere<ReadError>>>>;
+pub(crate) type ReadRound = Shared<BoxFuture<'static, Result<u64, LocalError<ReadError>>>>;
 
 #[cfg(test)]
 mod tests {
@@ -48,7 +48,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     #[tokio::test]
-    async fn readers_share_the_round_that_has_not_begun_and_no_other() {
+    async fn readers_share_only_a_round_that_has_not_started() {
         use std::sync::atomic::{AtomicU64, Ordering};
         let rounds: Arc<ReadRounds> = Arc::default();
         let (begun, may_end) = (Arc::new(AtomicU64::new(0)), Arc::new(Semaphore::new(0)));
@@ -69,7 +69,7 @@ mod tests {
         let first = read();
         settle().await;
         assert_eq!(begun.load(Ordering::SeqCst), 1);
-        // They came after it had begun, and one of them gives up.
+        // These readers arrive after the first round has started, and one of them is cancelled.
         let (second, third, gone) = (read(), read(), read());
         settle().await;
         assert_eq!(begun.load(Ordering::SeqCst), 1);

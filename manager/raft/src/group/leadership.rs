@@ -1,4 +1,4 @@
-//! Who leads, whom it hears, and when a snapshot is due.
+//! Tracks leadership and the reachability of members, and triggers snapshots.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use tokio::time::Instant;
 
 use super::{Group, Progress};
 use crate::types::TypeConfig;
-use crate::weight::{Due, Lull, Work};
+use crate::snapshot_policy::{SnapshotThresholds, IdleTimer, AppliedTotals};
 
 impl Group {
-    /// Publishes who leads and where members are, asks for snapshots when they are due, and cuts
-    /// off what the log need not keep behind them, until this member stops.
+    /// Publishes leadership changes and member addresses, triggers snapshots when they are due, and
+    /// purges the log behind them. Runs until this member stops.
     pub(crate) async fn watch(self: Arc<Self>) {
         let mut metrics = self.raft.metrics();
-        let mut asked = Work::default();
-        let mut lull = Lull::new();
+        let mut last_snapshot = AppliedTotals::default();
+        let mut idle_timer = IdleTimer::new();
         let mut cut = 0;
         loop {
             let (leadership, purged, snapshot, running, rank) = {
                 let metrics = metrics.borrow_watched();
                 for (&raft_id, peer) in metrics.membership_config.nodes() {
-                    self.pool.locate(raft_id, &peer.addr);
+                    self.pool.set_address(raft_id, &peer.addr);
                 }
                 (
                     self.leadership_of(&metrics),
@@ -47,38 +47,38 @@ impl Group {
                 }
                 break;
             }
-            // An error means that the core has stopped, which the next look shows.
-            asked.index = asked.index.max(snapshot);
-            let (now, dispensable) = {
-                let scales = self.scales.lock();
-                (scales.work(), scales.dispensable())
+            // Trigger errors below mean that the core has stopped; the next iteration detects that.
+            last_snapshot.index = last_snapshot.index.max(snapshot);
+            let (now, purgeable) = {
+                let meter = self.meter.lock();
+                (meter.totals(), meter.purgeable())
             };
-            let due = self.snapshot_due();
+            let due = self.snapshot_thresholds();
             let objects = self.store.state().count() as u64;
             let proportionate = due
-                .in_proportion(self.scales.lock().snapshot_bytes(), objects)
-                .after_others(rank);
-            // What it costs is no matter when there is nothing else to do.
-            if proportionate.is_due(asked, now)
-                || (lull.is(Instant::now(), asked, now, rank) && due.is_due(asked, now))
+                .scaled_to_state(self.meter.lock().snapshot_bytes(), objects)
+                .staggered(rank);
+            // While the cluster is idle, the cost of a snapshot does not matter.
+            if proportionate.is_due(last_snapshot, now)
+                || (idle_timer.is_idle(Instant::now(), last_snapshot, now, rank) && due.is_due(last_snapshot, now))
             {
-                asked = now;
+                last_snapshot = now;
                 let _ = self.raft.trigger().snapshot().await;
             }
-            // The core keeps entries by their number.
-            let dispensable = dispensable.map_or(0, |index| index.min(snapshot));
-            if snapshot > cut && dispensable > purged {
-                let _ = self.raft.trigger().purge_log(dispensable).await;
+            // The core limits the retained log only by entry count, so apply the byte limit here.
+            let purgeable = purgeable.map_or(0, |index| index.min(snapshot));
+            if snapshot > cut && purgeable > purged {
+                let _ = self.raft.trigger().purge_log(purgeable).await;
             }
             cut = snapshot;
             tokio::select! {
                 () = self.stop.cancelled() => break,
                 changed = metrics.changed() => if changed.is_err() { break },
-                // A lost quorum shows by nothing happening.
+                // Losing the quorum raises no event, so poll as well.
                 () = tokio::time::sleep(self.timing.election_max) => {}
             }
         }
-        // Out of the watch first: publishing while it is borrowed would wait for itself.
+        // Clone first: publishing while the watch channel is borrowed would deadlock.
         let last = self.leadership.borrow().clone();
         self.publish(Leadership {
             leader: None,
@@ -103,22 +103,22 @@ impl Group {
         });
     }
 
-    pub(super) fn snapshot_due(&self) -> Due {
+    pub(super) fn snapshot_thresholds(&self) -> SnapshotThresholds {
         let state = self.store.state();
         let spec = state.cluster().and_then(|cluster| cluster.spec.as_ref());
         let entries = spec
             .and_then(|spec| spec.snapshot_interval)
             .filter(|&interval| interval > 0);
-        Due {
-            entries: entries.unwrap_or(self.snapshot_due.entries),
-            ..self.snapshot_due
+        SnapshotThresholds {
+            entries: entries.unwrap_or(self.snapshot_thresholds.entries),
+            ..self.snapshot_thresholds
         }
     }
 
     pub(super) fn leadership_of(&self, metrics: &RaftMetrics<TypeConfig>) -> Leadership {
         let term = metrics.current_term;
-        // The first entry of a term is its leader's own: once that is applied,
-        // so is everything committed before the term.
+        // A leader writes the first entry of its term. Once that entry is applied, so is everything
+        // committed before the term.
         let applied_own = metrics
             .last_applied
             .is_some_and(|id| id.leader_id.term == term);
@@ -126,7 +126,7 @@ impl Group {
             members_of(metrics, self.raft_id, self.reach_window())
                 .into_iter()
                 .find(|member| member.raft_id == id)
-                // Reachability is not part of who leads.
+                // A change of reachability must not count as a leadership change.
                 .map(|member| Member {
                     reachable: true,
                     ..member
@@ -139,34 +139,34 @@ impl Group {
         }
     }
 
-    /// Leader: whether a quorum has answered lately.
+    /// Returns whether a quorum has recently acknowledged this leader.
     pub(super) fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let alone = metrics.membership_config.voter_ids().count() == 1;
-        let patience = (self.timing.election_max * 4).max(Duration::from_secs(2));
+        let timeout = (self.timing.election_max * 4).max(Duration::from_secs(2));
         alone
             || metrics
                 .last_quorum_acked
-                .is_some_and(|acked| acked.elapsed() < patience)
+                .is_some_and(|acked| acked.elapsed() < timeout)
     }
 
-    /// A leader has been heard.
-    pub(crate) fn hear(&self) {
-        *self.heard.lock() = Instant::now();
+    /// Records contact with a leader.
+    pub(crate) fn record_leader_contact(&self) {
+        *self.last_leader_contact.lock() = Instant::now();
     }
 
-    /// Whether there has been no leader for so long that this member may have been taken out of
-    /// the group meanwhile: nobody tells it.
-    pub(crate) fn in_doubt(&self) -> bool {
+    /// Returns whether leader contact has been lost for long enough that this member may have been
+    /// removed from the group. Removed members are not notified.
+    pub(crate) fn has_lost_leader_contact(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state.is_leader() {
             return !self.has_quorum(&metrics);
         }
-        // Others would have been elected meanwhile. To ask for nothing costs next to nothing.
-        self.heard.lock().elapsed() >= self.timing.election_max * 4
+        // This is enough time for a new election, and an unnecessary membership check is cheap.
+        self.last_leader_contact.lock().elapsed() >= self.timing.election_max * 4
     }
 
-    /// A member that has not answered for this long counts as unreachable.
+    /// Returns the time without a response after which a member counts as unreachable.
     pub(super) fn reach_window(&self) -> Duration {
         (self.timing.election_max * 3).max(Duration::from_millis(1500))
     }
@@ -189,7 +189,7 @@ impl Group {
         }
     }
 
-    /// Leader: the last entry that a member is known to have.
+    /// Returns the last log index replicated to a member. Known only on the leader.
     pub(crate) fn matched(&self, raft_id: u64) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -197,7 +197,7 @@ impl Group {
         Some(matched.index)
     }
 
-    /// The address of the leader, unless this one leads or none is known.
+    /// Returns the leader's address; `None` if this member is the leader or no leader is known.
     pub(crate) fn leader_addr(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -221,7 +221,7 @@ pub(super) fn members_of(
             .get(&id)
             .copied()
             .flatten()
-            .is_some_and(|heard| heard.elapsed() < reach_window),
+            .is_some_and(|acked| acked.elapsed() < reach_window),
     };
     metrics
         .membership_config
@@ -236,8 +236,8 @@ pub(super) fn members_of(
         .collect()
 }
 
-/// Leader: whether every other voter has answered it since it was elected.
-pub(super) fn all_heard(metrics: &RaftMetrics<TypeConfig>, me: u64) -> bool {
+/// Returns whether every other voter has responded to this leader since its election.
+pub(super) fn all_responded(metrics: &RaftMetrics<TypeConfig>, me: u64) -> bool {
     let Some(heartbeats) = &metrics.heartbeat else {
         return true;
     };
