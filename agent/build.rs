@@ -28,7 +28,7 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Asks the linker driver for a library's path. It prints the bare name if there is none.
+/// Looks up a library's path with the linker driver, which prints the bare name if it is missing.
 fn find_library(name: &str) -> Option<PathBuf> {
     let flag = format!("-print-file-name={name}");
     let output = Command::new("cc").arg(flag).output().ok()?;

@@ -29,9 +29,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::codec::LeanCodec")
         .bytes(".")
-        // Maps in order: equal objects have equal bytes (snapshots, digests).
+        // Ordered maps, so that equal objects have equal bytes in snapshots and digests.
         .btree_map(".")
-        // Their data may be secret (src/secrecy.rs).
+        // Their data may be secret (src/redaction.rs).
         .skip_debug([".swarm.v1.FileSpec", ".swarm.v1.GetTaskFileResponse"])
         .boxed(".swarm.v1.ServiceSpec.task")
         .boxed(".swarm.v1.Task.spec")
@@ -40,8 +40,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     share(&out.join("swarm.v1.rs"), 3)
 }
 
-/// Makes a `Shared` of every `Box`: a service's tasks hold its spec, and each state that is kept holds all tasks.
-/// prost can put a message into a box, and into nothing else.
+/// Replaces every `Box` in the generated code with `Shared`, since prost supports only `Box`.
+/// Sharing saves memory: each task holds its service's spec, and each retained state all tasks.
 fn share(generated: &std::path::Path, expected: usize) -> Result<(), Box<dyn std::error::Error>> {
     const BOX: &str = "::prost::alloc::boxed::Box<";
     let code = std::fs::read_to_string(generated)?;

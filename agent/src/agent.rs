@@ -1,11 +1,10 @@
-//! One node's agent: puts the parts together and owns their loops.
+//! The node's agent: assembles its components and owns their loops.
 //!
-//! Loops: the worker (takes assignments, owns one loop per task), the
-//! programmer (tables into the data plane), the session (one manager at a
-//! time) and the garbage collector. On start everything continues without a
-//! manager from the local store: running containers are adopted, sandboxes
-//! reconciled, tables programmed. [`Agent::stop`] leaves containers, sandboxes
-//! and tables as they are; [`Agent::leave`] removes every trace.
+//! The loops are the worker (applies assignments and owns one loop per task), the programmer
+//! (writes network tables to the data plane), the session (with one manager at a time) and the
+//! garbage collector. At startup the agent resumes from the local store without a manager: it
+//! adopts running containers, reconciles sandboxes and programs the tables. [`Agent::stop`] leaves
+//! containers, sandboxes and tables in place; [`Agent::leave`] removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,14 +24,14 @@ use super::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use super::assignments::tables::{self, Goal, Programmed};
 use super::session::reporter::Reporter;
 use super::session::request::Request;
-use super::tasks::board::Board;
-pub use super::tasks::board::TaskView;
+use super::tasks::status_cache::StatusCache;
+pub use super::tasks::status_cache::TaskView;
 use super::tasks::driver::Deps;
 pub use super::tasks::expanded::EnvTemplate;
 use super::tasks::expanded::expand;
-use super::tasks::spec::{container_spec, own_place, sandbox_spec};
+use super::tasks::spec::{container_spec, ingress_sandbox_spec, sandbox_spec};
 use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
-use super::tasks::turn::Turn;
+use super::tasks::fair_lock::FairLock;
 use crate::attachments::{self, Attachments};
 use crate::network::{Dataplane, NetworkError};
 use crate::owner::Owner;
@@ -44,79 +43,79 @@ use crate::session::{Connector, SessionLoop, SessionState};
 use crate::timing::GARBAGE_RETRY;
 use crate::volumes::{TaskVolumes, unmounted};
 
-/// Requests to the worker under way: one set of the session, and a leave.
+/// Capacity of the worker's request queue: enough for an assignment set and a leave request.
 const REQUESTS: usize = 4;
 
-/// What an agent is made of.
+/// Configuration and dependencies of an agent.
 pub struct AgentConfig {
-    /// The local store is kept in `agent` below it.
+    /// Data directory. The local store is in its `agent` subdirectory.
     pub data_dir: PathBuf,
     /// This node.
     pub node_id: NodeId,
-    /// Managers to try before any is known from a session: host:port.
+    /// Managers (host:port) to try before a session has supplied the current list.
     pub remotes: Vec<String>,
     /// Address that VXLAN packets leave from.
     pub data_path_addr: IpAddr,
-    /// What the node says of itself: [`crate::description::HostDescription::watch`].
+    /// The node's description, from [`crate::description::HostDescription::watch`].
     pub description: watch::Receiver<NodeDescription>,
     /// Connections to managers: the node's `Arc<Identity>`.
     pub connector: Arc<dyn Connector>,
-    /// Containers.
+    /// Container runtime.
     pub runtime: Arc<dyn Runtime>,
     /// Named volumes.
     pub volumes: Arc<dyn TaskVolumes>,
-    /// Networks.
+    /// Network data plane.
     pub dataplane: Arc<dyn Dataplane>,
-    /// Persons' own containers on the cluster's networks.
+    /// Attachments of standalone containers to cluster networks.
     pub attachments: Attachments,
-    /// Where connections go that managers ask for.
+    /// Receiver of the Docker API connections that managers request.
     pub relay: Relay,
-    /// What `data_dir` is on.
+    /// The file system that holds `data_dir`.
     pub disk: Arc<dyn Disk>,
-    /// Where the disk is waited for.
+    /// Threads for blocking disk I/O.
     pub threads: Threads,
 }
 
-/// Why an agent cannot do what it is asked.
+/// An error from an agent operation.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The local store.
+    /// The local store failed.
     #[error(transparent)]
     Local(#[from] LocalError),
-    /// The containers found on start, or a container asked for.
+    /// The container runtime failed.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The networks found on start.
+    /// The data plane failed at startup.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// Nothing on this node has this name.
+    /// No task on this node matches the reference.
     #[error("no such task on this node: {0}")]
     NoSuchTask(String),
-    /// Nothing can be started in a container that does not run.
+    /// Exec needs a running container.
     #[error("task {task} is not running: {why}")]
     NotRunning {
-        /// "web.1"
+        /// Short task name, such as "web.1".
         task: String,
-        /// Its state, or how it ended.
+        /// The task's status message or error.
         why: String,
     },
-    /// There is no output of a task that never had a container.
+    /// A task that never had a container has no logs.
     #[error("task {task} has no output, since it has not run: {why}")]
     NeverRan {
-        /// "web.1"
+        /// Short task name, such as "web.1".
         task: String,
-        /// Its state, or how it ended.
+        /// The task's status message or error.
         why: String,
     },
-    /// A service is named that has several tasks here.
+    /// The reference names a service with several tasks on this node.
     #[error("{service} has several tasks on this node, name one of them: {tasks}")]
     SeveralTasks {
         /// The service.
         service: String,
-        /// "web.1, web.3"
+        /// Their short names, such as "web.1, web.3".
         tasks: String,
     },
-    /// More than one task begins with this.
+    /// The ID prefix matches more than one task.
     #[error("task {0} is ambiguous: give more of its ID")]
     Ambiguous(String),
     /// The agent has ended.
@@ -124,7 +123,8 @@ pub enum AgentError {
     Stopped,
 }
 
-/// Records the owners of the adopted tasks' volumes, and notes their images' unmounted ones before any status is reported.
+/// Records the owners of the adopted tasks' volumes. Also notes each image `VOLUME` without a
+/// mount, which must happen before any status is reported.
 async fn adopt_volumes(
     config: &AgentConfig,
     adopted: &[Adopted],
@@ -153,13 +153,13 @@ pub struct Agent {
     runtime: Arc<dyn Runtime>,
     dataplane: Arc<dyn Dataplane>,
     attachments: Attachments,
-    board: Arc<Board>,
+    status_cache: Arc<StatusCache>,
     broken: watch::Receiver<Option<LocalError>>,
     session: watch::Receiver<SessionState>,
     programmed: watch::Receiver<Programmed>,
     goal: watch::Receiver<Goal>,
     requests: mpsc::Sender<Request>,
-    /// Ends the session first, so that nobody is told of a half-stopped node.
+    /// Cancelled first, so that managers get no reports from a half-stopped node.
     session_cancel: CancellationToken,
     session_leave: CancellationToken,
     cancel: CancellationToken,
@@ -168,18 +168,18 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Adopts what an earlier life left on this node, and starts all loops. Persons' own containers are left alone.
+    /// Adopts the tasks of a previous run and starts all loops. Ignores standalone containers.
     ///
     /// # Errors
-    /// The local store is corrupt (with the file), or the runtime or the kernel cannot be asked
-    /// what they hold. Nothing was changed then that a later start would miss.
+    /// Fails if the local store is corrupt (the error names the file), or if the runtime or the
+    /// kernel cannot be queried. A failed start loses nothing that a later start needs.
     pub async fn start(config: AgentConfig) -> Result<Self, AgentError> {
         let (disk, threads) = (config.disk.clone(), config.threads);
         let data_dir = config.data_dir.clone();
         let opening = async move { LocalStore::open(&*disk, threads, &data_dir).await };
         let opened = threads.blocking().run(opening).await;
         let (local, stored) = opened.map_err(|_| AgentError::Stopped)??;
-        // On disk before anything is reported under this number.
+        // Persist the start count before reporting any status that is ordered by it.
         let starts = stored.starts + 1;
         let mut begun = WriteBatch::default();
         begun.starts(starts);
@@ -188,14 +188,14 @@ impl Agent {
         let adopted = adopt(&stored, containers.clone());
         let reporter = Arc::new(Reporter::new(starts));
         adopt_volumes(&config, &adopted, &containers, &reporter).await;
-        // All that tasks have: what else they have left is removed.
+        // Reconciling removes every task sandbox that is not in this list.
         let tasks = adopted.iter().filter(|task| task.machine.has_sandbox());
         let sandboxes = tasks
             .filter_map(|task| sandbox_spec(&task.task).ok())
-            .chain(own_place(&stored.held, &config.node_id))
+            .chain(ingress_sandbox_spec(&stored.held, &config.node_id))
             .collect();
         config.dataplane.reconcile(sandboxes).await?;
-        // A task that nobody here knows of is what is left of another life of this machine.
+        // A task container that the local store does not list is left over from an earlier setup.
         for Container { owner, .. } in containers {
             if matches!(&owner, Owner::Task(task) if !stored.tasks.contains_key(task)) {
                 tracing::warn!(task = %owner, "removing a container without a task");
@@ -209,7 +209,7 @@ impl Agent {
             .await
         {
             Ok(()) => {}
-            // Tasks without an overlay network need no such address; the others are told the reason.
+            // Only tasks on overlay networks need this address; they fail with the reason.
             Err(NetworkError::Invalid(reason)) => {
                 tracing::warn!(%reason, "no overlay networks on this node");
             }
@@ -229,8 +229,8 @@ impl Agent {
         let cancel = CancellationToken::new();
         let session_cancel = CancellationToken::new();
         let session_leave = CancellationToken::new();
-        let board = Arc::new(Board::default());
-        // Whoever asks for a task from now on finds it, also before its loop has begun.
+        let status_cache = Arc::new(StatusCache::default());
+        // Fill the cache now, so that lookups find a task before its loop has started.
         for task in &adopted {
             let view = TaskView {
                 task: task.task.clone(),
@@ -238,7 +238,7 @@ impl Agent {
                 status: task.machine.status().clone(),
                 running: task.machine.is_running(),
             };
-            board.set(&TaskId::from(&task.task.id), view);
+            status_cache.set(&TaskId::from(&task.task.id), view);
         }
         let collect = Arc::new(Notify::new());
         let (goal, goal_watch) = watch::channel(Goal::default());
@@ -249,7 +249,7 @@ impl Agent {
             ..Default::default()
         });
         let broken = local.broken();
-        let link = attachments::Link {
+        let link = attachments::ManagerLink {
             connector: config.connector.clone(),
             session: session.clone(),
             goal: goal_watch.clone(),
@@ -257,21 +257,21 @@ impl Agent {
             reporter: reporter.clone(),
         };
         let deps = Arc::new(Deps {
-            files_turn: Turn::default(),
+            files_lock: FairLock::default(),
             node: config.node_id.clone(),
             description: config.description.clone(),
             runtime: config.runtime.clone(),
             dataplane: config.dataplane.clone(),
             local,
             reporter: reporter.clone(),
-            board: board.clone(),
+            status_cache: status_cache.clone(),
             programmed: programmed_watch.clone(),
             images: Arc::default(),
             link: link.clone(),
             volumes: config.volumes.clone(),
         });
         config.attachments.begin(link.clone());
-        let tidier = attachments::tidy(config.attachments.clone(), link, cancel.clone());
+        let releaser = attachments::release_unused(config.attachments.clone(), link, cancel.clone());
         let worker = Runner::new(
             deps.clone(),
             stored,
@@ -305,12 +305,12 @@ impl Agent {
         let worker = worker.run(inbox, adopted).instrument(span.clone());
         let programmer = programmer.instrument(span.clone());
         let collector = collector.instrument(span.clone());
-        let tidier = tidier.instrument(span.clone());
+        let releaser = releaser.instrument(span.clone());
         Self {
             runtime: config.runtime,
             dataplane: config.dataplane,
             attachments: config.attachments,
-            board,
+            status_cache,
             broken,
             session,
             programmed: programmed_watch,
@@ -324,42 +324,41 @@ impl Agent {
                 ("worker", tokio::spawn(worker)),
                 ("programmer", tokio::spawn(programmer)),
                 ("image collector", tokio::spawn(collector)),
-                ("attachments", tokio::spawn(tidier)),
+                ("attachments", tokio::spawn(releaser)),
             ],
         }
     }
 
-    /// The session: whether there is one, the node's role, all managers. The daemon renews the
-    /// certificate when the role differs from the certificate's.
+    /// Watches the session state, which includes the node's role and the list of managers. The
+    /// daemon renews the certificate when that role differs from the certificate's.
     #[must_use]
     pub fn session(&self) -> watch::Receiver<SessionState> {
         self.session.clone()
     }
 
-    /// The failure of the local store after which the agent takes nothing in, once there is one:
-    /// the process has to end. Tasks that run go on.
+    /// Watches for a fatal failure of the local store. After one, the agent accepts no assignments
+    /// and the process must exit. Running tasks continue.
     #[must_use]
     pub fn broken(&self) -> watch::Receiver<Option<LocalError>> {
         self.broken.clone()
     }
 
-    /// The newest revision of the node's assignments of which the kernel has everything; 0 before
-    /// the first.
+    /// Returns the newest assignment revision that is fully programmed into the kernel, or 0.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.programmed.borrow().revision
     }
 
-    /// All tasks of this node.
+    /// Returns all tasks of this node.
     #[must_use]
     pub fn tasks(&self) -> Vec<TaskView> {
-        self.board.all()
+        self.status_cache.all()
     }
 
-    /// All that it knows of its cluster, for managers that have lost theirs.
+    /// Returns the agent's copy of the cluster state, for `swarm recover --from-agents`.
     ///
     /// # Errors
-    /// The runtime cannot be asked for its containers.
+    /// Fails if the runtime cannot list its containers.
     pub async fn holdings(&self) -> Result<Holdings, AgentError> {
         let containers = self.runtime.list().await?;
         let (held, info) = (
@@ -368,31 +367,31 @@ impl Agent {
         );
         Ok(Holdings {
             info,
-            ..crate::holdings::of(&held, &self.board, &containers)
+            ..crate::recovery_inventory::collect(&held, &self.status_cache, &containers)
         })
     }
 
-    /// How many containers run.
+    /// Returns the number of running task containers.
     #[must_use]
     pub fn containers_running(&self) -> usize {
         self.tasks().iter().filter(|view| view.running).count()
     }
 
-    /// The networks that exist in the kernel now.
+    /// Returns the networks that currently exist in the kernel.
     pub async fn held_networks(&self) -> BTreeMap<NetworkId, Network> {
         self.dataplane.held_networks().await
     }
 
-    /// CIDR of the gateway bridge, once it is there.
+    /// Returns the CIDR of the gateway bridge, if the bridge exists.
     #[must_use]
     pub fn gateway_subnet(&self) -> Option<String> {
         self.dataplane.gateway_subnet()
     }
 
-    /// The task that people mean by its ID, a unique prefix of it, or its name ("web.1").
+    /// Finds a task by ID, unique ID prefix, name ("web.1") or service name.
     ///
     /// # Errors
-    /// [`AgentError::NoSuchTask`], [`AgentError::Ambiguous`]
+    /// Fails if the reference matches no task or several tasks.
     pub fn find_task(&self, reference: &str) -> Result<TaskView, AgentError> {
         find(self.tasks(), reference)
     }
@@ -400,7 +399,7 @@ impl Agent {
     /// Starts a process in a task's container.
     ///
     /// # Errors
-    /// There is no such task here, or its container does not run.
+    /// Fails if the task is not on this node or its container is not running.
     pub async fn exec(
         &self,
         reference: &str,
@@ -417,10 +416,10 @@ impl Agent {
         Ok(self.runtime.exec(&owner, config).await?)
     }
 
-    /// The output of a task's container; also of one that has ended, as long as its log is kept.
+    /// Streams the logs of a task's container, including the retained log of an ended task.
     ///
     /// # Errors
-    /// There is no such task here, or it never had a container.
+    /// Fails if the task is not on this node or never had a container.
     pub async fn logs(
         &self,
         reference: &str,
@@ -437,10 +436,10 @@ impl Agent {
         }
     }
 
-    /// All tasks of this node, and those that have ended and left a log.
+    /// Returns all tasks of this node, plus removed tasks that have a retained log.
     fn known_tasks(&self) -> Vec<TaskView> {
         let mut tasks = self.tasks();
-        // Of a container that is removed just now both are known.
+        // A task whose container is being removed appears in both lists.
         let known: BTreeSet<String> = tasks.iter().map(|view| view.task.id.clone()).collect();
         let kept = self.runtime.kept_logs().into_iter();
         tasks.extend(
@@ -455,12 +454,13 @@ impl Agent {
         tasks
     }
 
-    /// Stops all tasks, removes every trace of them and of their networks, and says goodbye.
-    /// Takes as long as the longest grace period. Whoever cannot wait drops the future and the agent:
-    /// the next start goes on where it ended.
+    /// Stops all tasks, removes them and their networks, and sends `Goodbye` to the manager.
+    ///
+    /// Takes as long as the longest grace period. A caller that cannot wait may drop the future
+    /// and the agent; the next start resumes the cleanup.
     ///
     /// # Errors
-    /// [`AgentError::Stopped`]
+    /// Fails with [`AgentError::Stopped`] if the agent has already stopped.
     pub async fn leave(&mut self) -> Result<(), AgentError> {
         let (done, gone) = oneshot::channel();
         self.requests
@@ -504,11 +504,11 @@ fn joined(name: &str, result: Result<(), tokio::task::JoinError>) {
     if let Err(error) = result
         && !error.is_cancelled()
     {
-        tracing::error!(%error, "the {name} loop of the agent has panicked");
+        tracing::error!(%error, "the agent's {name} loop has panicked");
     }
 }
 
-/// For people, as `service ps` says it.
+/// Returns the status's error or else its message, as `service ps` shows them.
 fn why_not_running(status: &TaskStatus) -> String {
     match status.err.as_str() {
         "" => status.message.clone(),
@@ -525,8 +525,8 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
     if let Some(view) = tasks.iter().find(exact) {
         return Ok(view.clone());
     }
-    // A slot's history has one name: the one that runs is meant, or else the newest that has run. What
-    // waits to be started after a crash has nothing to say yet.
+    // All tasks of a slot share a short name. Prefer the running task, then the newest that has
+    // run: a replacement that is waiting to start has no logs yet.
     let rank = |view: &&TaskView| {
         let index = |task: &Task| {
             let version = task.meta.as_ref().and_then(|meta| meta.version);
@@ -544,7 +544,7 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
     if let Some(view) = named.max_by_key(rank) {
         return Ok(view.clone());
     }
-    // People who know Docker name a service: that is enough if it has one task here.
+    // A service name is accepted if the service has exactly one slot on this node.
     let of_service = |view: &&TaskView| {
         let named = view.task.service_annotations.as_ref();
         named.is_some_and(|service| service.name == reference)
@@ -556,7 +556,7 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
             *best = view;
         }
     }
-    // What is left of slots that are elsewhere now does not count beside one that runs.
+    // If a task is running, ignore the ended tasks of slots that have moved to other nodes.
     if slots.values().any(|view| view.running) {
         slots.retain(|_, view| view.running);
     }
@@ -578,7 +578,7 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
     }
 }
 
-/// Drops the logs of tasks that the cluster no longer remembers.
+/// Deletes the retained logs of tasks that are no longer in the cluster state.
 async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
     let kept = deps.runtime.kept_logs().into_iter().map(|task| task.id);
     let kept: Vec<String> = kept.collect();
@@ -591,11 +591,11 @@ async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
     dropped.map_err(|error| error.to_string())
 }
 
-/// Has the logs of forgotten tasks and unused images dropped when tasks have gone and when an image was unused for
-/// long enough. No image goes while one is pulled.
+/// Deletes obsolete task logs and unused images, after tasks are removed and when an unused image
+/// expires. Never removes an image during a pull.
 async fn collect_garbage(deps: Arc<Deps>, wanted: Arc<Notify>, cancel: CancellationToken) {
     let collect = async {
-        // What an earlier life of the agent has left.
+        // The first pass collects what a previous run left behind.
         let mut next = Some(GARBAGE_RETRY);
         loop {
             let due = async {
@@ -616,7 +616,7 @@ async fn collect_garbage(deps: Arc<Deps>, wanted: Arc<Notify>, cancel: Cancellat
                 }
             };
             let keep: BTreeSet<String> = deps
-                .board
+                .status_cache
                 .all()
                 .iter()
                 .filter_map(|view| container_spec(&view.task).ok())
@@ -626,12 +626,12 @@ async fn collect_garbage(deps: Arc<Deps>, wanted: Arc<Notify>, cancel: Cancellat
             next = match deps.runtime.collect_garbage(&keep).await {
                 Ok(next) => next,
                 Err(error) => {
-                    tracing::warn!(%error, "unused images stay on this node");
+                    tracing::warn!(%error, "cannot remove unused images");
                     Some(GARBAGE_RETRY)
                 }
             };
             if let Err(error) = logs {
-                tracing::warn!(%error, "logs of tasks that are gone stay on this node");
+                tracing::warn!(%error, "cannot delete the logs of removed tasks");
                 next = next.map_or(Some(GARBAGE_RETRY), |next| Some(next.min(GARBAGE_RETRY)));
             }
             drop(guard);

@@ -1,5 +1,5 @@
-//! What the managers want of this node: taken in, kept on disk, and brought into the kernel's tables.
+//! The node's assignments: validation, persistence and programming of the network tables.
 
-pub mod held;
+pub mod state;
 pub mod store;
 pub(crate) mod tables;

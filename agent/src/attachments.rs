@@ -1,8 +1,9 @@
-//! Persons' own containers on the cluster's networks.
+//! Attachments of standalone containers to cluster networks.
 //!
-//! A container says which attachments it holds; the managers say which there are. An attachment that nobody holds is given
-//! back, whatever has become of the container: one loop compares the two ([`tidy`]). One that the managers have lost, as by
-//! a restore, is asked for again ([`Attachments::lost`]).
+//! Containers register the attachments that they hold, and the assignments list those that the
+//! managers know. One loop ([`release_unused`]) releases each attachment that no container holds,
+//! whatever happened to the container. Attachments that the managers have lost, for example in a
+//! restore, are requested again ([`Attachments::lost`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,23 +25,23 @@ use tonic::transport::Channel;
 use crate::assignments::tables::{Goal, Programmed};
 use crate::session::reporter::Reporter;
 use crate::session::{Connector, SessionState};
-use crate::timing::{ATTACH_MAX, RETRY};
+use crate::timing::{ATTACH_TIMEOUT, RETRY};
 
-/// What the containers of this node have of the cluster's networks. Clones are one and the same.
+/// The cluster network attachments of this node's standalone containers. Clones share state.
 #[derive(Clone, Default)]
 pub struct Attachments(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// For each attachment, whether the managers have granted it yet.
+    /// Each container's attachments, and whether the managers have granted each.
     held: watch::Sender<BTreeMap<ContainerId, BTreeMap<TaskId, bool>>>,
-    /// `None` while the node is in no swarm.
-    agent: watch::Sender<Option<Link>>,
+    /// `None` while the node is not in a swarm.
+    agent: watch::Sender<Option<ManagerLink>>,
 }
 
-/// What it takes to ask the manager that has the session, and to know what came of it.
+/// Handles for sending requests to the session's manager and observing the resulting assignments.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct ManagerLink {
     pub connector: Arc<dyn Connector>,
     pub session: watch::Receiver<SessionState>,
     pub goal: watch::Receiver<Goal>,
@@ -48,19 +49,19 @@ pub(crate) struct Link {
     pub reporter: Arc<Reporter>,
 }
 
-/// A container's place on a network.
+/// A granted attachment: a network and the container's addresses on it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attached {
     /// The network.
     pub network: Network,
-    /// With prefix length.
+    /// Primary address, with prefix length.
     pub address: String,
-    /// An IPv6 address beside an IPv4 one; empty = none.
+    /// IPv6 address on a dual-stack network; otherwise empty.
     pub address6: String,
 }
 
-impl Link {
-    /// To the manager that has the session.
+impl ManagerLink {
+    /// Waits for a session and returns a channel to its manager.
     async fn channel(&self) -> Result<Channel, Status> {
         let mut session = self.session.clone();
         let connected = session.wait_for(|state| state.manager.is_some()).await;
@@ -73,54 +74,54 @@ impl Link {
         self.channel().await.map(AttachmentsClient::new)
     }
 
-    /// What is in a secret or config of a task of this node.
+    /// Fetches the data of a secret or config for one of this node's tasks.
     ///
     /// # Errors
-    /// The managers refuse, or none of them answers.
+    /// Fails if the manager rejects the request or none responds in time.
     pub async fn file(&self, request: GetTaskFileRequest) -> Result<Bytes, Status> {
-        in_time(async {
+        with_timeout(async {
             let mut client = TasksClient::new(self.channel().await?);
             Ok(client.get_file(request).await?.into_inner().data)
         })
         .await
     }
 
-    /// Those of the tasks that the cluster no longer remembers.
+    /// Returns those of `task_ids` that are no longer in the cluster state.
     ///
     /// # Errors
-    /// No manager answers.
+    /// Fails if no manager responds in time.
     pub async fn forgotten(&self, task_ids: Vec<String>) -> Result<Vec<String>, Status> {
-        in_time(async {
+        with_timeout(async {
             let mut client = TasksClient::new(self.channel().await?);
-            let answer = client.forgotten(ForgottenRequest { task_ids }).await?;
-            Ok(answer.into_inner().task_ids)
+            let response = client.forgotten(ForgottenRequest { task_ids }).await?;
+            Ok(response.into_inner().task_ids)
         })
         .await
     }
 }
 
-/// Within the time that a person waits for a container to start.
-async fn in_time<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = || Status::deadline_exceeded("no manager of the swarm has answered in time");
-    let done = tokio::time::timeout(ATTACH_MAX, work).await;
+/// Runs a manager request with the [`ATTACH_TIMEOUT`] timeout.
+async fn with_timeout<T>(work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late = || Status::deadline_exceeded("no manager responded in time");
+    let done = tokio::time::timeout(ATTACH_TIMEOUT, work).await;
     done.unwrap_or_else(|_| Err(late()))
 }
 
 impl Attachments {
-    fn link(&self) -> Result<Link, Status> {
+    fn link(&self) -> Result<ManagerLink, Status> {
         let link = self.0.agent.borrow().clone();
         link.ok_or_else(|| Status::unavailable("this node is not part of a swarm"))
     }
 
-    /// All networks of the cluster; none while the node is in no swarm.
+    /// Lists all cluster networks. The list is empty while the node is not in a swarm.
     ///
     /// # Errors
-    /// No manager answers.
+    /// Fails if no manager responds in time.
     pub async fn networks(&self) -> Result<Vec<Network>, Status> {
         let Ok(link) = self.link() else {
             return Ok(Vec::new());
         };
-        in_time(async {
+        with_timeout(async {
             let mut client = link.client().await?;
             let (mut networks, mut page_token) = (Vec::new(), String::new());
             loop {
@@ -136,10 +137,11 @@ impl Attachments {
         .await
     }
 
-    /// Attaches a container to a network. Returns when this node has the network's tables.
+    /// Attaches a container to a network. Returns once the network's tables are programmed.
     ///
     /// # Errors
-    /// The managers refuse, or none of them answers. The container has to let go all the same.
+    /// Fails if the manager rejects the request or none responds in time. The caller must still
+    /// release the attachment with [`Self::keep`].
     pub async fn attach(
         &self,
         container: &ContainerId,
@@ -150,37 +152,37 @@ impl Attachments {
             let ids = held.entry(container.clone()).or_default();
             ids.insert(id.clone(), false);
         });
-        let attached = self.ask(request).await?;
+        let attached = self.request(request).await?;
         self.hold(container, [id]);
         Ok(attached)
     }
 
-    /// Has the managers make an attachment, unless they have it. It is given back if no container holds it.
+    /// Requests an attachment; idempotent. It is released again unless a container holds it.
     ///
     /// # Errors
-    /// The managers refuse, or none of them answers.
-    pub(crate) async fn ask(&self, request: AttachRequest) -> Result<Attached, Status> {
+    /// Fails if the manager rejects the request or none responds in time.
+    pub(crate) async fn request(&self, request: AttachRequest) -> Result<Attached, Status> {
         let link = self.link()?;
         let id = TaskId::from(&request.id);
-        in_time(async {
-            let answer = link.client().await?.attach(request).await?.into_inner();
-            let network = answer.network.unwrap_or_default();
-            let attachment = answer.attachment.unwrap_or_default();
+        with_timeout(async {
+            let response = link.client().await?.attach(request).await?.into_inner();
+            let network = response.network.unwrap_or_default();
+            let attachment = response.attachment.unwrap_or_default();
             let mut given = attachment
                 .networks
                 .into_iter()
                 .flat_map(|given| given.addresses);
             let address = given
                 .next()
-                .ok_or_else(|| Status::internal("the managers gave no address"))?;
+                .ok_or_else(|| Status::internal("the manager's response contains no address"))?;
             let address6 = given.next().unwrap_or_default();
             let wanted = NetworkId::from(&network.id);
             let mut programmed = link.programmed.clone();
-            let told = programmed.wait_for(|told| {
-                let view = told.networks.get(&wanted);
+            let ready = programmed.wait_for(|state| {
+                let view = state.networks.get(&wanted);
                 view.is_some_and(|view| view.endpoints.contains_key(&id))
             });
-            told.await
+            ready.await
                 .map_err(|_| Status::unavailable("this node is stopping"))?;
             Ok(Attached {
                 network,
@@ -191,7 +193,7 @@ impl Attachments {
         .await
     }
 
-    /// The container holds these, too, and the managers have granted them.
+    /// Records that the container also holds these granted attachments.
     pub fn hold(&self, container: &ContainerId, ids: impl IntoIterator<Item = TaskId>) {
         let granted = ids.into_iter().map(|id| (id, true));
         self.0.held.send_modify(|held| {
@@ -199,7 +201,7 @@ impl Attachments {
         });
     }
 
-    /// The container holds these only: the others are given back.
+    /// Releases all of the container's attachments except `ids`.
     pub fn keep(&self, container: &ContainerId, ids: &BTreeSet<TaskId>) {
         self.0
             .held
@@ -215,8 +217,8 @@ impl Attachments {
             });
     }
 
-    /// The container runs: others find it by its names from now on.
-    pub fn runs(&self, container: &ContainerId, pid: i32) {
+    /// Reports the container's attachments as running, which adds its names to DNS.
+    pub fn report_running(&self, container: &ContainerId, pid: i32) {
         let Ok(link) = self.link() else { return };
         let held = self.0.held.borrow().get(container).cloned();
         for id in held.into_iter().flat_map(BTreeMap::into_keys) {
@@ -236,7 +238,7 @@ impl Attachments {
         }
     }
 
-    pub(crate) fn begin(&self, link: Link) {
+    pub(crate) fn begin(&self, link: ManagerLink) {
         self.0.agent.send_replace(Some(link));
     }
 
@@ -244,7 +246,7 @@ impl Attachments {
         self.0.agent.send_replace(None);
     }
 
-    /// Waits until containers hold attachments that the managers have no more, and returns those.
+    /// Waits until containers hold attachments that the managers no longer have, and returns them.
     pub(crate) async fn lost(&self) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut agent = self.0.agent.subscribe();
         loop {
@@ -266,10 +268,11 @@ impl Attachments {
         }
     }
 
-    /// Those that were granted and that the managers do not have.
+    /// Returns the granted attachments that are missing from the assignments.
     fn missing(&self, goal: &Goal) -> BTreeMap<ContainerId, Vec<TaskId>> {
         let mut missing: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // Before the first assignments, and while the node leaves, the goal is empty whatever the managers have.
+        // Before the first assignments and while leaving, the goal is empty regardless of the
+        // managers.
         if goal.held.revision == 0 || goal.is_leaving {
             return missing;
         }
@@ -286,13 +289,13 @@ impl Attachments {
         missing
     }
 
-    /// Whether [`tidy`] has something to give back.
+    /// Whether [`release_unused`] has attachments to release.
     pub(crate) fn has_surplus(&self) -> bool {
         self.link()
             .is_ok_and(|link| !self.surplus(&link.goal.borrow()).is_empty())
     }
 
-    /// Those that the managers still have and no container holds.
+    /// Returns the assigned attachments that no container holds.
     fn surplus(&self, goal: &Goal) -> Vec<String> {
         let held = self.0.held.borrow();
         let tasks = goal
@@ -307,24 +310,24 @@ impl Attachments {
     }
 }
 
-/// Gives back what no container holds, for as long as the agent runs.
-pub(crate) async fn tidy(attachments: Attachments, link: Link, cancel: CancellationToken) {
+/// Releases attachments that no container holds, until the agent stops.
+pub(crate) async fn release_unused(attachments: Attachments, link: ManagerLink, cancel: CancellationToken) {
     let mut held = attachments.0.held.subscribe();
     let mut goal = link.goal.clone();
     let work = async {
         loop {
             held.mark_unchanged();
             let surplus = attachments.surplus(&goal.borrow_and_update());
-            let given_back = async {
+            let released = async {
                 for id in surplus {
                     link.client().await?.detach(DetachRequest { id }).await?;
                 }
                 Ok::<_, Status>(())
             };
-            if let Err(status) = given_back.await {
+            if let Err(status) = released.await {
                 tracing::warn!(
                     error = status.message(),
-                    "an address on a network is not given back yet"
+                    "cannot release an unused network attachment, trying again"
                 );
                 tokio::time::sleep(RETRY).await;
                 continue;

@@ -1,27 +1,28 @@
-//! Persons' own containers on this node, with their volumes and the node's own networks.
+//! Standalone containers on this node, with the node's volumes and local networks.
 //!
-//! [`Containers`] is the handle that everybody uses. It is opened when the process starts, whether the node is in a swarm or
-//! not, and what it keeps outlives both: joining or leaving a swarm touches none of it. Each container has one loop: `machine`
-//! decides the next step, `driver` performs it. What is answered is on disk.
+//! [`Containers`] is the entry point. It is opened at process start, whether or not the node is in
+//! a swarm, and its state survives restarts as well as joining and leaving a swarm. Each container
+//! has one loop: `machine` decides the next step and `driver` performs it. A change is on disk
+//! before its request gets a response.
 
 mod adopt;
-mod asked;
+mod pending_request;
 mod change;
 mod create;
 mod driver;
 mod error;
 mod events;
 mod execs;
-mod for_tasks;
+mod task_volumes;
 mod handle;
 mod health;
-mod kept;
+mod store;
 mod machine;
 mod networks;
 mod ownership;
 mod reattach;
 mod request;
-mod roster;
+mod registry;
 mod sandbox;
 mod shared;
 mod steps;

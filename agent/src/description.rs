@@ -1,8 +1,7 @@
-//! What the node says of itself: host name, platform, resources, routes.
+//! The node's description for the managers: hostname, platform, resources, routes and used ports.
 //!
-//! Reads `/proc` once and the kernel's routes and addresses over netlink, and
-//! reads them again when the kernel says that they have changed. One loop,
-//! owned by [`HostDescription`]. Changes nothing.
+//! Reads `/proc` once. Reads routes and addresses over netlink, and again on each netlink
+//! notification. One loop, owned by [`HostDescription`]. Read-only.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,48 +24,48 @@ use super::network::host::ports::Taken;
 use crate::network::{Dataplane, OWN_LINKS};
 use crate::timing::PORTS_INTERVAL;
 
-/// A bridge has 1023 ports: one for each task, and some for the subnets of a network.
+/// Maximum tasks per node. A bridge has 1023 ports: one per task, and some for a network's subnets.
 const TASKS_MAX: u32 = 1000;
-/// A host with more routes than this is described by its first.
+/// Maximum number of routes reported.
 const ROUTES_MAX: usize = 1024;
 
-/// Why the node cannot be described.
+/// An error while reading the node's description.
 #[derive(Debug, thiserror::Error)]
 pub enum DescriptionError {
-    /// A netlink socket, or a dump over it.
+    /// Opening a netlink socket or dumping a table failed.
     #[error("cannot read this node's {what} over netlink: {reason}")]
     Netlink {
-        /// "routes", "addresses", "route changes".
+        /// The data being read: "routes", "addresses" or "route changes".
         what: &'static str,
-        /// What the kernel said.
+        /// The kernel's error.
         reason: String,
     },
-    /// A file of `/proc`.
+    /// Reading a file in `/proc` failed.
     #[error("cannot read {file}: {source}")]
     Proc {
-        /// Which.
+        /// The file's path.
         file: &'static str,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
-/// What is said of the node by whoever starts it.
+/// The configured parts of the node's description.
 #[derive(Clone, Debug, Default)]
 pub struct DescriptionConfig {
-    /// Empty = the system's.
+    /// Hostname; empty = the system's hostname.
     pub hostname: String,
     /// Address that other nodes send VXLAN traffic to.
     pub data_path_addr: String,
     /// Version of this program.
     pub engine_version: String,
-    /// Labels set by whoever runs the node.
+    /// Engine labels set by the node's operator.
     pub engine_labels: Vec<(String, String)>,
-    /// What it has for one task at a time.
+    /// Generic resources, each unit of which is reserved by one task at a time.
     pub generic_resources: Vec<GenericResource>,
-    /// `None` = that of this build.
+    /// Feature level to report; `None` = this build's level.
     pub feature_level: Option<u32>,
-    /// Why the node takes no part in overlay networks; empty if it does.
+    /// The reason why the node cannot join overlay networks; empty if it can.
     pub trouble: String,
 }
 
@@ -78,21 +77,21 @@ pub struct HostDescription {
 }
 
 impl HostDescription {
-    /// Reads everything once, and watches from then on, in the network namespace of this process.
+    /// Reads the description and starts watching for changes, in this process's network namespace.
     ///
     /// # Errors
-    /// [`DescriptionError`]
+    /// Fails if netlink or `/proc` cannot be read.
     pub async fn start(
         config: DescriptionConfig,
         dataplane: Arc<dyn Dataplane>,
     ) -> Result<Self, DescriptionError> {
-        // Listening begins before the first reading, so that no change falls between.
+        // Subscribe before the first read, so that no change is missed.
         let mut changes = HostChanges::watch().map_err(netlink("route changes"))?;
         let socket = Socket::open(libc::NETLINK_ROUTE).map_err(netlink("routes"))?;
         let socket = Arc::new(socket);
         let mut first = fixed(&config)?;
         first.routes = routes(&socket, dataplane.own_subnets()).await?;
-        let mut taken = look_at_ports(Taken::default()).await;
+        let mut taken = scan_ports(Taken::default()).await;
         first.taken_ports = taken.ports().to_vec();
         let mut problems = dataplane.problems();
         let all = move |found: &[String]| -> Vec<String> {
@@ -112,9 +111,9 @@ impl HostDescription {
                 loop {
                     tokio::select! {
                         change = changes.next() => if change.is_err() { break },
-                        // The kernel tells of no port that is taken.
+                        // The kernel sends no notification when a port is bound, so poll.
                         _ = look.tick() => {
-                            taken = look_at_ports(taken).await;
+                            taken = scan_ports(taken).await;
                             sender.send_if_modified(|description| {
                                 let news = description.taken_ports != taken.ports();
                                 description.taken_ports = taken.ports().to_vec();
@@ -140,10 +139,10 @@ impl HostDescription {
                                 news
                             });
                         }
-                        Err(error) => tracing::warn!(%error, "the node's routes are not known"),
+                        Err(error) => tracing::warn!(%error, "cannot read the node's routes"),
                     }
                 }
-                tracing::warn!("the kernel no longer tells of route changes");
+                tracing::warn!("netlink route notifications have stopped");
             };
             tokio::select! {
                 () = stopped.cancelled() => {}
@@ -157,7 +156,7 @@ impl HostDescription {
         })
     }
 
-    /// One that never changes, for a node without a machine of its own.
+    /// Returns a constant description, for a simulated node.
     #[must_use]
     pub fn fixed(description: NodeDescription) -> Self {
         Self {
@@ -167,7 +166,7 @@ impl HostDescription {
         }
     }
 
-    /// The description now and later.
+    /// Watches the description.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<NodeDescription> {
         self.current.clone()
@@ -233,13 +232,13 @@ fn fixed(config: &DescriptionConfig) -> Result<NodeDescription, DescriptionError
     })
 }
 
-async fn look_at_ports(known: Taken) -> Taken {
+async fn scan_ports(known: Taken) -> Taken {
     let look = tokio::task::spawn_blocking(move || known.look());
     look.await
         .map_err(io::Error::other)
         .flatten()
         .unwrap_or_else(|error| {
-            tracing::warn!(%error, "the ports of other programs are not known");
+            tracing::warn!(%error, "cannot list the host's listening ports");
             Taken::default()
         })
 }
@@ -248,7 +247,7 @@ fn read(file: &'static str) -> Result<String, DescriptionError> {
     std::fs::read_to_string(file).map_err(|source| DescriptionError::Proc { file, source })
 }
 
-/// Bytes, from the "MemTotal:  123 kB" line; 0 if there is none.
+/// Parses the "MemTotal:  123 kB" line into bytes; 0 if it is missing.
 fn mem_total(meminfo: &str) -> i64 {
     meminfo
         .lines()
@@ -263,9 +262,9 @@ async fn routes(socket: &Arc<Socket>, own: Vec<String>) -> Result<Vec<String>, D
     let reading = tokio::task::spawn_blocking(move || {
         let mut found = BTreeSet::new();
         let mut request = Request::default();
-        // Of all address families.
+        // Dump all address families.
         request.message(libc::RTM_GETROUTE, DUMP, &[0; 12]);
-        // After a restart, nobody has said yet which subnets are on these.
+        // Exclude our own links by name: after a restart, their subnets are not known yet.
         let ours = OWN_LINKS.map(|name| if_nametoindex(name).ok());
         let is_foreign = |link: Option<&[u8]>| {
             link.and_then(as_u32)
@@ -291,8 +290,8 @@ async fn routes(socket: &Arc<Socket>, own: Vec<String>) -> Result<Vec<String>, D
     Ok(select(found, &own))
 }
 
-/// What matters to the allocator: not the default routes, not what never leaves the node, and not
-/// what every node has for itself.
+/// Selects the subnets that the allocator must avoid. Omits default routes, loopback, multicast and
+/// link-local ranges, and the node-local subnets in `own`.
 fn select(found: BTreeSet<IpNet>, own: &[IpNet]) -> Vec<String> {
     found
         .into_iter()
@@ -314,7 +313,7 @@ fn is_link_local(addr: IpAddr) -> bool {
     }
 }
 
-/// Where an `RTM_NEWROUTE` leads, if it leads off the node; `None` for a default route.
+/// Returns the destination of an `RTM_NEWROUTE`, or `None` for a local or default route.
 fn destination(payload: &[u8]) -> Option<IpNet> {
     let (table, kind) = (*payload.get(4)?, *payload.get(7)?);
     if kind != libc::RTN_UNICAST || table == libc::RT_TABLE_LOCAL {
@@ -377,7 +376,7 @@ mod tests {
             None
         );
         assert_eq!(route(main, libc::RTN_BLACKHOLE, 8, &[10, 0, 0, 0]), None);
-        // Cut short, too long a prefix, an address of no family.
+        // Invalid prefix length, invalid address length, truncated messages.
         assert_eq!(route(main, unicast, 33, &[10, 1, 0, 0]), None);
         assert_eq!(route(main, unicast, 8, &[10, 1]), None);
         assert_eq!(destination(&[0; 5]), None);

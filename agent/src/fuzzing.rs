@@ -1,7 +1,7 @@
-//! Entry points for fuzzing: assignments of a manager, and the local store's records.
+//! Fuzzing entry points for a manager's assignments and the local store's records.
 //!
-//! Each function takes what somebody else may send and panics when a rule is broken;
-//! `seeds` gives inputs that are valid. Only in builds with the feature `fuzzing`.
+//! Each function takes untrusted input and panics if an invariant is violated. `seeds` provides
+//! valid inputs. Built only with the feature `fuzzing`.
 
 use std::net::Ipv4Addr;
 
@@ -12,21 +12,20 @@ use swarm_proto::v1::{
     NetworkAttachment, ServiceEntry, SubnetState, Task, TaskSpec, TaskState, assignment_change,
 };
 
-use super::assignments::held::{Assembler, Held, Plan, apply};
+use super::assignments::state::{Assembler, AssignmentState, Plan, apply};
 use super::assignments::store::{self, WriteBatch};
 use super::tasks::spec;
 use crate::network::{self, Sandbox};
 use crate::runtime;
 
-/// The node that everything here is for.
+/// ID of the node that receives the assignments.
 pub const NODE: &str = "w1";
 
-/// Messages of assignments, each with its length before it: what is held afterwards can be kept
-/// on disk and is the same when read again, and every task and network in it is either
-/// understood or refused with a sentence.
+/// Applies length-delimited assignment messages. Checks that the result survives a round trip
+/// through the store, and that each task and network is accepted or rejected with a message.
 pub fn assignments(mut data: &[u8]) {
     let mut assembler = Assembler::default();
-    let mut held = Held::default();
+    let mut held = AssignmentState::default();
     while let Ok(message) = Assignments::decode_length_delimited(&mut data) {
         let Ok(set) = assembler.push(message) else {
             break;
@@ -44,13 +43,13 @@ pub fn assignments(mut data: &[u8]) {
     assert_eq!(store::reread(&held).map(|state| state.held), Ok(held));
 }
 
-/// What a manager's messages leave on the node, and that all of its tasks can be made.
+/// Applies a manager's messages and checks that all resulting tasks can be created.
 ///
 /// # Errors
-/// The sentence with which the agent would refuse one.
+/// Returns the message with which the agent would reject a set, task or network.
 pub fn accept(messages: Vec<Assignments>) -> Result<(), String> {
     let mut assembler = Assembler::default();
-    let mut held = Held::default();
+    let mut held = AssignmentState::default();
     for message in messages {
         let set = assembler.push(message).map_err(|error| error.to_string())?;
         if let Some(set) = set {
@@ -63,7 +62,7 @@ pub fn accept(messages: Vec<Assignments>) -> Result<(), String> {
     network::fuzzing::views(held.networks.values().map(|view| &**view))
 }
 
-fn check(held: &Held) {
+fn check(held: &AssignmentState) {
     for task in held.tasks.values() {
         if let Err(sentence) = make(task) {
             assert!(!sentence.is_empty());
@@ -90,8 +89,8 @@ fn make(task: &Task) -> Result<(), String> {
     runtime::fuzzing::build(&config)
 }
 
-/// Records of the agent's store, each a key and a value with their lengths (two bytes) before
-/// them. What is read can be written and is the same when read again.
+/// Parses store records, given as keys and values with two-byte length prefixes. Checks that any
+/// state that parses survives a round trip.
 pub fn local_store(mut data: &[u8]) {
     let mut records = std::collections::BTreeMap::new();
     let mut take = || -> Option<Vec<u8>> {
@@ -209,9 +208,9 @@ pub mod seeds {
         let mut assembler = Assembler::default();
         let set = assembler.push(held_messages().swap_remove(0));
         let set = set.expect("our own").expect("it is whole");
-        let held = apply(&Held::default(), &set, &NodeId::from(NODE)).expect("our own");
+        let held = apply(&AssignmentState::default(), &set, &NodeId::from(NODE)).expect("our own");
         let mut batch = WriteBatch::default();
-        batch.assignments(&Held::default(), &held);
+        batch.assignments(&AssignmentState::default(), &held);
         let mut bytes = Vec::new();
         for (key, value) in store::records(&batch) {
             for part in [key, value] {

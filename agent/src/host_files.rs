@@ -1,4 +1,4 @@
-//! What a container in its host's own network has of the host: its name, and how names are looked up.
+//! Hostname, `/etc/hosts` and `/etc/resolv.conf` for containers with host networking.
 
 use std::fmt::Write as _;
 
@@ -7,14 +7,14 @@ use swarm_proto::v1::ContainerSpec;
 use crate::network::names::resolvconf::ResolvConf;
 use crate::tasks::spec::resolv_conf;
 
-/// The host's files, as they were read.
+/// The host's hostname and name resolution files.
 pub(crate) struct HostFiles {
     hostname: String,
     hosts: String,
     resolver: ResolvConf,
 }
 
-/// What becomes of them for one container.
+/// The versions of those files for one container.
 pub(crate) struct OfContainer {
     pub hostname: String,
     pub etc_hosts: String,
@@ -32,10 +32,10 @@ impl HostFiles {
         }
     }
 
-    /// With what the container's spec adds.
+    /// Combines the host's files with the container's spec.
     ///
     /// # Errors
-    /// A sentence that names the entry for /etc/hosts that makes no sense.
+    /// Fails if an entry for /etc/hosts is invalid.
     pub fn of(&self, spec: &ContainerSpec) -> Result<OfContainer, String> {
         let hostname = match spec.hostname.as_str() {
             "" => self.hostname.clone(),

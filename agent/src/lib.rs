@@ -1,16 +1,16 @@
-//! Everything a node does: holds a session with a manager, runs its tasks,
-//! builds their networks. Knows nothing of raft or the store.
+//! The node agent: keeps a session with a manager, runs the node's tasks and builds their networks.
+//! Does not depend on Raft or the cluster store.
 
 pub mod agent;
 pub mod assignments;
 pub mod attachments;
 mod bpf;
-pub mod calls;
+pub mod outbound_connections;
 pub mod containers;
 pub mod description;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-mod holdings;
+mod recovery_inventory;
 pub(crate) mod host_files;
 pub mod locked;
 pub mod meter;

@@ -1,4 +1,4 @@
-//! A locked manager has no agent. This keeps the promise of `--on-silence stop` in its place.
+//! Enforces `--on-silence stop` on a locked manager, which runs no agent.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use crate::owner::Owner;
 use crate::runtime::Runtime;
 use crate::tasks::spec::stop_grace;
 
-/// Reads the assignments. The returned future stops each task that must not run without a manager, if the node
-/// `is_locked` still when the task's time is over.
+/// Reads the stored assignments. The returned future stops each task that must not run without a
+/// manager, if `is_locked` is still true when the task's timeout expires.
 ///
 /// # Errors
-/// The assignments cannot be read.
-pub async fn stop_unheard(
+/// Fails if the assignments cannot be read.
+pub async fn stop_tasks_without_manager(
     disk: Arc<dyn Disk>,
     threads: Threads,
     data_dir: PathBuf,
@@ -45,7 +45,7 @@ pub async fn stop_unheard(
                     tracing::warn!(
                         task = task.id,
                         ?end,
-                        "this node is locked: the task is stopped, as its service says"
+                        "stopping the task because this node is locked (--on-silence stop)"
                     );
                 }
             })

@@ -1,4 +1,4 @@
-//! Measures what the containers of this node use, from one reading of their counters to the next.
+//! Measures the CPU, memory and request rate of this node's containers between two readings.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,8 +21,10 @@ struct Reading {
 pub struct Meter(BTreeMap<String, Reading>);
 
 impl Meter {
-    /// What was used since the last call, by the ID of the service; "" = persons' own. A container counts from its second
-    /// reading on. Requests are counted for the services in `count_requests`.
+    /// Returns the usage since the last call by service ID, with "" for standalone containers.
+    ///
+    /// A container is included from its second reading on. Requests are counted only for the
+    /// services in `count_requests`.
     pub async fn read(
         &mut self,
         containers: &Containers,
@@ -82,7 +84,7 @@ async fn requests_of(pid: i32) -> Option<u64> {
         .await
         .ok()?;
     counted
-        .inspect_err(|error| tracing::warn!(pid, %error, "a task's requests are not counted"))
+        .inspect_err(|error| tracing::warn!(pid, %error, "cannot count a task's requests"))
         .ok()
 }
 
@@ -92,7 +94,7 @@ fn per_second(before: u64, now: u64, span: Duration) -> u64 {
         .unwrap_or(u64::MAX)
 }
 
-/// As `docker stats` shows it, with either version of control groups.
+/// Returns memory usage without inactive page cache, as `docker stats` does, for cgroup v1 or v2.
 fn working_set(memory: &MemoryStats) -> u64 {
     let idle = ["total_inactive_file", "inactive_file"]
         .iter()

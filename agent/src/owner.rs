@@ -1,30 +1,30 @@
-//! Whose a container or a sandbox is.
+//! The owner of a container or sandbox.
 
 use std::fmt;
 
 use swarm_proto::v1::Task;
 use swarm_proto::{ContainerId, TaskId};
 
-/// What a container and its sandbox belong to, and with that how long they stay:
+/// The owner of a container and its sandbox, which determines their lifetime:
 ///
-/// - those of a task go when the managers take the task back;
-/// - a person's own container stays until that person removes it, whatever the managers say, and whether or not the node
-///   is in a swarm;
-/// - the node's own attachment to networks stays as long as anything on the node needs it.
+/// - a task's are removed when the managers unassign the task;
+/// - a standalone container stays until a user removes it, regardless of the managers and of swarm
+///   membership;
+/// - the node's own sandbox stays as long as anything on the node needs it.
 ///
-/// Leaving the swarm removes those of tasks and of the node.
+/// Leaving the swarm removes the containers and sandboxes of tasks, and the node's sandbox.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
     /// A task of a service.
     Task(TaskId),
-    /// A container that a person has made here.
+    /// A standalone container.
     Container(ContainerId),
     /// The node itself, which has a sandbox and no container.
     Node,
 }
 
 impl Owner {
-    /// Its identifier, which no other owner has: the name of files, links and cgroups.
+    /// Returns the owner's unique ID, which names its files, links and cgroups.
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {
@@ -34,9 +34,9 @@ impl Owner {
         }
     }
 
-    /// For sentences: "task 3k2…".
+    /// Describes the owner for messages, such as "task 3k2…".
     #[must_use]
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Task(id) => format!("task {id}"),
             Self::Container(id) => format!("container {id}"),

@@ -9,14 +9,14 @@ use tokio_util::sync::CancellationToken;
 use crate::owner::Owner;
 use crate::runtime::{ContainerState, Exit, Runtime};
 use crate::tasks::driver::pause;
-use crate::timing::KILL_MAX;
+use crate::timing::KILL_TIMEOUT;
 
-/// Characters of a panic's message that are reported.
+/// Maximum number of characters reported from a panic message.
 const MESSAGE_MAX: usize = 500;
 
 /// Runs `work` and turns a panic into a reason for the user.
 ///
-/// What `work` shares with other loops must have no half-updated states.
+/// State that `work` shares with other loops must never be left half-updated.
 pub(crate) async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String> {
     let done = AssertUnwindSafe(work).catch_unwind().await;
     done.map_err(|payload| {
@@ -28,7 +28,8 @@ pub(crate) async fn caught<T>(work: impl Future<Output = T>) -> Result<T, String
     })
 }
 
-/// Repeats a cleanup step, which gets the number of the attempt, until it neither fails nor panics. `None` if `cancel` fires.
+/// Retries a cleanup step, passing the attempt number, until it neither fails nor panics. Returns
+/// `None` if cancelled.
 pub(crate) async fn retried<T, F>(
     what: &str,
     cancel: &CancellationToken,
@@ -48,7 +49,8 @@ where
     None
 }
 
-/// Stops the container of a loop that has panicked, and returns its exit unless it never ran. `None` if `cancel` fires.
+/// Stops the container of a loop that has panicked. Returns its exit, `Some(None)` if it never ran,
+/// or `None` if cancelled.
 pub(crate) async fn stop_container(
     runtime: &dyn Runtime,
     owner: &Owner,
@@ -64,9 +66,9 @@ pub(crate) async fn stop_container(
             Some(ContainerState::Running { .. }) => {
                 // The graceful stop may be what panics.
                 let grace = if attempt == 0 { grace } else { Duration::ZERO };
-                let limit = grace.saturating_add(KILL_MAX);
+                let limit = grace.saturating_add(KILL_TIMEOUT);
                 let stopped = tokio::time::timeout(limit, runtime.stop(owner, grace)).await;
-                let stopped = stopped.map_err(|_| "it is still there after SIGKILL".to_owned())?;
+                let stopped = stopped.map_err(|_| "the container is still running after SIGKILL".to_owned())?;
                 stopped.map(Some).map_err(|error| error.to_string())
             }
         }

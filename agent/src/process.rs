@@ -1,7 +1,7 @@
-//! Processes that are not our children.
+//! Finds and signals processes that are not our children.
 //!
-//! A process ID is given to somebody else once its process has ended. Who waits for a process or
-//! sends it a signal does so through a [`Handle`], which stands for one process for ever.
+//! PIDs are reused, so waiting and signalling go through a [`Handle`], a pidfd that always refers
+//! to the same process.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,16 +13,16 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-/// A process, told apart from a later one with the same number.
+/// A PID and start time, which identify a process despite PID reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub pid: i32,
-    /// Clock ticks since boot.
+    /// Start time, in clock ticks since boot.
     pub start: u64,
 }
 
 impl Process {
-    /// `None` if there is no such process, or only what is left of it until its parent asks.
+    /// Returns `None` if the process does not exist or is a zombie.
     pub fn find(pid: i32) -> Option<Self> {
         Stat::read(pid).map(|stat| stat.process)
     }
@@ -31,16 +31,16 @@ impl Process {
         Self::find(self.pid) == Some(*self)
     }
 
-    /// `None` if it has ended.
+    /// Opens a pidfd. Returns `None` if the process has exited.
     pub fn open(&self) -> io::Result<Option<Handle>> {
         let Some(handle) = Handle::open(self.pid)? else {
             return Ok(None);
         };
-        // Looked at after opening: the handle is of whoever has the number now.
+        // Check after opening: the PID may have been reused.
         Ok(self.is_alive().then_some(handle))
     }
 
-    /// Sends KILL. Nothing happens if it has ended.
+    /// Sends SIGKILL. Does nothing if the process has exited.
     pub fn kill(&self) -> io::Result<()> {
         match self.open()? {
             Some(handle) => handle.signal(libc::SIGKILL),
@@ -49,7 +49,7 @@ impl Process {
     }
 }
 
-/// What the kernel says of a living process.
+/// Fields of `/proc/PID/stat` for a live process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stat {
     pub process: Process,
@@ -81,8 +81,8 @@ impl Stat {
     }
 }
 
-/// Sends KILL to a process, to those in its session and to all that any of them started, as far as they are
-/// among `candidates`, which is asked until nobody new turns up.
+/// Sends SIGKILL to a process, the members of its session and all their descendants, as far as they
+/// are in `candidates`. Repeats until no new process appears.
 pub(crate) fn kill_family(
     leader: Process,
     candidates: impl Fn() -> io::Result<BTreeSet<i32>>,
@@ -90,7 +90,7 @@ pub(crate) fn kill_family(
     let mut killed = BTreeSet::new();
     loop {
         if Stat::read(leader.pid).is_some_and(|stat| stat.process != leader) {
-            // The number is somebody else's now, so nobody is left in the session.
+            // The PID was reused, so the session has no members left.
             return Ok(());
         }
         let all: Vec<Stat> = candidates()?.into_iter().filter_map(Stat::read).collect();
@@ -110,7 +110,7 @@ pub(crate) fn kill_family(
     }
 }
 
-/// The numbers of the leader, of those in its session, and of all that descend from them.
+/// Returns the PIDs of the leader, the members of its session and all their descendants.
 fn family(leader: i32, all: &[Stat]) -> BTreeSet<i32> {
     let mut family = BTreeSet::from([leader]);
     loop {
@@ -126,20 +126,20 @@ fn family(leader: i32, all: &[Stat]) -> BTreeSet<i32> {
     }
 }
 
-/// All processes of this host.
-pub(crate) fn everybody() -> io::Result<BTreeSet<i32>> {
+/// Returns all PIDs of this host.
+pub(crate) fn all_pids() -> io::Result<BTreeSet<i32>> {
     let entries = fs::read_dir("/proc")?.flatten();
     Ok(entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .collect())
 }
 
-/// One process, whoever has its number later.
+/// A pidfd, which keeps referring to its process when the PID is reused.
 #[derive(Debug)]
 pub(crate) struct Handle(OwnedFd);
 
 impl Handle {
-    /// Whoever has this number now; `None` if nobody has.
+    /// Opens the process that currently has this PID, if any.
     pub fn open(pid: i32) -> io::Result<Option<Self>> {
         let Some(pid) = Some(pid).filter(|pid| *pid > 0).and_then(Pid::from_raw) else {
             return Ok(None);
@@ -151,10 +151,11 @@ impl Handle {
         }
     }
 
-    /// Nothing happens if it has ended.
+    /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: i32) -> io::Result<()> {
         let signal = NonZeroI32::new(signal).ok_or(io::ErrorKind::InvalidInput)?;
-        // SAFETY: it goes to other processes only, so that what this one's libc keeps for itself does not matter.
+        // SAFETY: it is sent only to other processes, so signals that our libc reserves do not
+        // matter.
         let signal = unsafe { Signal::from_raw_nonzero_unchecked(signal) };
         match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_process_is_no_field() {
+    fn the_process_name_does_not_shift_stat_fields() {
         let rest = "S 3 5 6 0 -1 4194560 10 0 0 0 1 2 90 90 20 0 1 0 77 8 9";
         let stat = Stat::parse(7, &format!("7 (a) Z (b) {rest}")).unwrap();
         let process = Process { pid: 7, start: 77 };
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_family_is_a_session_and_all_that_it_started() {
+    fn a_family_is_a_session_and_its_descendants() {
         let stat = |pid, parent, session| Stat {
             process: Process { pid, start: 1 },
             parent,
@@ -203,7 +204,7 @@ mod tests {
         };
         let all = [
             stat(10, 1, 10),
-            // Started a session of its own, and something in it.
+            // A child with its own session, and a process in that session.
             stat(11, 10, 11),
             stat(12, 11, 11),
             // Its parent has ended.
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_was_given_to_another_process_is_left_alone() {
+    fn a_reused_pid_is_not_killed() {
         let mut other = std::process::Command::new("sleep")
             .arg("1000")
             .spawn()

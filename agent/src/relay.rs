@@ -1,7 +1,8 @@
-//! Connections to this node's API that managers ask for. The agent opens them, since nodes listen on no port.
+//! Reverse connections through which managers reach this node's Docker API. The agent opens them on
+//! request, because nodes listen on no port.
 //!
-//! Each is a call on a connection of its own. It outlives the session in which it was asked for, and breaks when the agent
-//! ends. Starts a loop for each while it opens; the session owns it.
+//! Each is a gRPC stream on its own connection. It outlives the session that requested it and ends
+//! with the agent. The session owns the loop that opens it.
 
 use std::sync::Arc;
 
@@ -14,18 +15,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::timing::RELAY_MAX;
+use crate::timing::RELAY_TIMEOUT;
 
-/// Connections at once; more are refused.
+/// Maximum number of concurrent relay connections.
 pub const CONNECTIONS_MAX: usize = 256;
-/// A chunk of 64 KiB, and what is around it.
+/// Maximum message size: a 64 KiB chunk plus framing.
 const MESSAGE: usize = 80 << 10;
 
-/// Where connections go that managers ask for. Clones are one and the same; the default one refuses all.
+/// Hands relay connections to the API server. Clones share state. The default rejects all.
 #[derive(Clone)]
 pub struct Relay {
     served: mpsc::Sender<Tunnel>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Default for Relay {
@@ -35,20 +36,20 @@ impl Default for Relay {
 }
 
 impl Relay {
-    /// With the connections, for whoever serves them.
+    /// Returns the relay and the receiver from which the API server accepts connections.
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<Tunnel>) {
         let (served, connections) = mpsc::channel(CONNECTIONS_MAX);
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        (Self { served, places }, connections)
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        (Self { served, permits }, connections)
     }
 
-    /// Opens a connection that the manager at the other end of `channel` has asked for. Returns when it is served, or will
-    /// not be; the manager knows why.
+    /// Opens the connection that the manager on `channel` has requested. Returns once it is handed
+    /// to the API server or has failed. A rejection's reason is sent to the manager.
     pub(crate) async fn open(self, channel: Channel, connection: u64, end: CancellationToken) {
         let opening = async {
-            let (served, refusal) = match self.place() {
-                Ok(place) => (Some(place), String::new()),
+            let (served, refusal) = match self.reserve() {
+                Ok(permit) => (Some(permit), String::new()),
                 Err(refusal) => (None, refusal.to_owned()),
             };
             let (outbound, sent) = mpsc::channel(CHUNKS);
@@ -62,26 +63,26 @@ impl Relay {
             let inbound = match client.open(ReceiverStream::new(sent)).await {
                 Ok(inbound) => inbound.into_inner(),
                 Err(status) => {
-                    tracing::debug!(%status, "a manager does not take the connection that it has asked for");
+                    tracing::debug!(%status, "the manager rejected the relay connection that it requested");
                     return None;
                 }
             };
-            let (served, place) = served?;
-            served.send(Tunnel::new(inbound, outbound, end).with_place(place));
+            let (served, permit) = served?;
+            served.send(Tunnel::new(inbound, outbound, end).with_place(permit));
             Some(())
         };
-        if tokio::time::timeout(RELAY_MAX, opening).await.is_err() {
+        if tokio::time::timeout(RELAY_TIMEOUT, opening).await.is_err() {
             tracing::debug!(
-                "a connection that a manager has asked for is not there within {RELAY_MAX:?}"
+                "a relay connection was not established within {RELAY_TIMEOUT:?}"
             );
         }
     }
 
-    fn place(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), &'static str> {
-        let place = Arc::clone(&self.places).try_acquire_owned();
-        let place = place.map_err(|_| "the node has too many connections of managers: end some")?;
+    fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), &'static str> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        let permit = permit.map_err(|_| "the node has too many relay connections from managers; close some")?;
         let served = self.served.clone().try_reserve_owned();
         let served = served.map_err(|_| "the node does not serve Docker's API")?;
-        Ok((served, place))
+        Ok((served, permit))
     }
 }

@@ -1,14 +1,13 @@
-//! The session with a manager: find one, register, stay heard, carry
-//! assignments in and statuses out.
+//! The session with a manager: connects, registers, sends heartbeats and statuses, and receives
+//! assignments.
 //!
-//! One loop. Losing the session changes nothing on the node: the loop goes to
-//! another manager at once and, when all have been tried, waits longer and
-//! longer with jitter. A manager that no leader hears says so: the session is kept,
-//! and given up for the first other manager that is heard. Heartbeats leave on a timer of their own; nothing slow
-//! happens in this loop. A connection to a host that is dead is ended by its kernel's silence, one
-//! to a process that hangs by HTTP/2 keep-alive; the [`Connector`] must have switched on both.
+//! One loop. Losing the session changes nothing on the node: the loop tries another manager
+//! immediately, and backs off with jitter once all have failed. If the manager reports that it
+//! cannot reach a leader, the session is kept until another manager is found that can. Heartbeats
+//! have their own timer, and the loop does nothing slow. The [`Connector`] must enable TCP
+//! timeouts, which detect a dead host, and HTTP/2 keep-alive, which detects a hung process.
 
-pub(crate) mod choice;
+pub(crate) mod manager_selector;
 pub mod reporter;
 pub(crate) mod request;
 
@@ -41,36 +40,36 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use self::choice::Choice;
+use self::manager_selector::ManagerSelector;
 use self::reporter::Reporter;
 use self::request::{ApplyError, Request};
-use super::assignments::held::Assembler;
+use super::assignments::state::Assembler;
 use super::assignments::tables::Programmed;
 use crate::relay::{CONNECTIONS_MAX, Relay};
-use crate::timing::{GOODBYE_MAX, HEARD_MAX, HEARD_RETRY_MAX, SESSION_RETRY, SESSION_RETRY_MAX};
+use crate::timing::{GOODBYE_TIMEOUT, LEADER_PROBE_TIMEOUT, LEADER_PROBE_RETRY_MAX, SESSION_RETRY, SESSION_RETRY_MAX};
 
-/// Messages on their way to the manager; a session that cannot send so many is stuck.
+/// Capacity of the outgoing message queue.
 const OUTBOX: usize = 16;
-/// Heartbeats that may find the outbox full before the session is given up.
+/// Number of consecutive heartbeats that may find the queue full before the session is dropped.
 const STUCK_MAX: u32 = 3;
-/// Part of the period after which a heartbeat is sent: three of them, late ones too, are within the three
-/// periods that a manager waits. Sent more often, it costs a manager of thousands of agents as much more.
-const BEAT: f64 = 0.9;
-/// More managers than this are not remembered.
+/// Heartbeat interval as a fraction of the period, so that three heartbeats, even late ones, arrive
+/// within the manager's three periods. A smaller value adds load on managers with many agents.
+const HEARTBEAT_FRACTION: f64 = 0.9;
+/// Maximum number of managers remembered.
 const MANAGERS_MAX: usize = 64;
 
-/// Makes connections to managers. They must notice by themselves that the other end is dead or hangs.
+/// Connects to managers. The connections must detect a dead or hung peer on their own.
 pub trait Connector: Send + Sync + 'static {
-    /// A connection to the manager at `addr` (host:port); may be made when it is first used.
+    /// Returns a channel to the manager at `addr` (host:port), which may connect lazily.
     ///
     /// # Errors
-    /// A sentence, when `addr` makes no sense.
+    /// Fails if `addr` is invalid.
     fn channel(&self, addr: &str) -> Result<Channel, String>;
 
-    /// Takes note of the current managers, which later connections are checked against.
+    /// Records the current managers, against which later connections are checked.
     fn learn(&self, _info: &SessionInfo) {}
 
-    /// Checks that this node may follow the manager at `addr`, which has reported `epoch` if that is given.
+    /// Checks that this node may trust the manager at `addr`, and the `epoch` that it reported.
     fn verify<'a>(
         &'a self,
         _addr: &'a str,
@@ -103,23 +102,23 @@ impl Connector for Arc<swarm_identity::Identity> {
     }
 }
 
-/// What the daemon may want to know of the session.
+/// The state of the session, as published to the daemon.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SessionState {
     /// Address of the manager that holds the session; `None` while there is none.
     pub manager: Option<String>,
     /// The session's ID.
     pub session_id: Option<SessionId>,
-    /// What a manager said last: the node with its role, all managers, the root certificate.
+    /// The latest information from a manager: this node, all managers and the root certificate.
     pub info: Option<SessionInfo>,
     /// Why the last attempt or session ended.
     pub last_error: Option<String>,
 }
 
 impl SessionState {
-    /// There is a session with a manager that a leader hears.
+    /// Whether there is a session with a manager that can reach the leader.
     #[must_use]
-    pub fn is_heard(&self) -> bool {
+    pub fn has_leader(&self) -> bool {
         self.manager.is_some() && self.info.as_ref().is_some_and(|info| !info.leaderless)
     }
 }
@@ -133,11 +132,11 @@ pub(crate) struct SessionLoop {
     pub worker: mpsc::Sender<Request>,
     pub state: watch::Sender<SessionState>,
     pub relay: Relay,
-    /// Breaks the connections that managers have asked for.
+    /// Closes the relay connections.
     pub end: CancellationToken,
     /// Ends the loop at once.
     pub cancel: CancellationToken,
-    /// Ends the loop after everything that waits was sent, with a goodbye.
+    /// Ends the loop after sending the pending statuses and `Goodbye`.
     pub leave: CancellationToken,
 }
 
@@ -150,7 +149,7 @@ enum SessionError {
     #[error("manager {addr} refuses the session: {status}")]
     Refused { addr: String, status: String },
     #[error(
-        "manager {addr} says that this node was removed from the cluster; its tasks are stopped, `swarm leave` makes it forget the cluster: {status}"
+        "manager {addr} reports that this node was removed from the cluster; its tasks are stopped, run `swarm leave` to reset it: {status}"
     )]
     Removed { addr: String, status: String },
     #[error("manager {addr} did not register this node within {waited:?}")]
@@ -159,17 +158,17 @@ enum SessionError {
     Distrusted(#[from] Distrust),
     #[error("manager {0} ended the session")]
     Closed(String),
-    #[error("manager {0} answers out of turn")]
+    #[error("manager {0} sent an unexpected message")]
     Protocol(String),
-    #[error("manager {0} takes no messages")]
+    #[error("manager {0} has stopped reading messages")]
     Stuck(String),
-    #[error("no leader hears manager {addr}; manager {other} is heard")]
+    #[error("manager {addr} cannot reach a leader; switching to manager {other}")]
     Leaderless { addr: String, other: String },
     #[error(transparent)]
-    Set(#[from] super::assignments::held::SetError),
-    #[error("cannot take assignments: {0}")]
+    Set(#[from] super::assignments::state::SetError),
+    #[error("cannot save assignments: {0}")]
     Local(#[from] super::assignments::store::LocalError),
-    #[error("the agent stops")]
+    #[error("the agent is stopping")]
     Stopping,
 }
 
@@ -193,7 +192,8 @@ enum End {
 }
 
 impl SessionLoop {
-    /// Passes the stored managers to the connector at once, before any other loop of the node connects.
+    /// Passes the stored managers to the connector at once, before any other loop of the node
+    /// connects.
     pub fn run(self) -> impl Future<Output = ()> {
         if let Some(info) = &self.state.borrow().info {
             self.connector.learn(info);
@@ -202,16 +202,17 @@ impl SessionLoop {
     }
 
     async fn keep_session(mut self) {
-        let mut choice = Choice::default();
+        let mut selector = ManagerSelector::default();
         loop {
             let known = self.state.borrow().info.clone();
-            choice.learn(&self.remotes, known.as_ref());
-            let addr = choice.next(&mut rand::rng());
+            selector.learn(&self.remotes, known.as_ref());
+            let addr = selector.next(&mut rand::rng());
             let began = Instant::now();
             let cancel = self.cancel.clone();
             let attempt = async {
-                let result = self.session(addr.as_deref(), choice.patience()).await;
-                // A removal ends all tasks, and the error does not say which epoch it comes from.
+                let result = self.session(addr.as_deref(), selector.register_timeout()).await;
+                // A removal stops all tasks and the error carries no epoch, so verify the manager
+                // first.
                 if let Err(SessionError::Removed { addr, .. }) = &result {
                     self.connector.verify(addr, None).await?;
                 }
@@ -233,34 +234,34 @@ impl SessionLoop {
                 state.last_error = Some(error.to_string());
             });
             if let Some(addr) = &addr {
-                choice.failed(addr, registered && began.elapsed() > SESSION_RETRY_MAX);
+                selector.failed(addr, registered && began.elapsed() > SESSION_RETRY_MAX);
             }
             match error {
-                SessionError::Leaderless { other, .. } => choice.prefer(other),
-                // Others run in place of its tasks, and may have their addresses.
+                SessionError::Leaderless { other, .. } => selector.prefer(other),
+                // The node's tasks have been replaced, and their addresses may be reused.
                 SessionError::Removed { .. } => self.end_tasks(),
                 _ => {}
             }
-            let wait = choice.wait(&mut rand::rng());
+            let wait = selector.wait(&mut rand::rng());
             tokio::select! {
                 () = self.cancel.cancelled() => return,
-                // Without a session nobody is there to hear a goodbye.
+                // Without a session, `Goodbye` cannot be sent.
                 () = self.leave.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
             }
         }
     }
 
-    /// Has all tasks stopped, for good. Done again, it does nothing.
+    /// Makes the worker stop all tasks permanently. Idempotent.
     fn end_tasks(&self) {
-        // If there is no room, the next refusal does it.
+        // If the queue is full, the next rejected session retries.
         let _ = self.worker.try_send(Request::End);
     }
 
     async fn session(
         &mut self,
         addr: Option<&str>,
-        patience: Duration,
+        register_timeout: Duration,
     ) -> Result<End, SessionError> {
         let addr = addr.ok_or(SessionError::NoManager)?;
         let channel = self
@@ -294,11 +295,11 @@ impl SessionLoop {
         };
         let leave = self.leave.clone();
         let (inbox, registered) = tokio::select! {
-            // Without a session nobody is there to hear a goodbye.
+            // Without a session, `Goodbye` cannot be sent.
             () = leave.cancelled() => return Err(SessionError::Stopping),
-            opened = tokio::time::timeout(patience, open) => {
+            opened = tokio::time::timeout(register_timeout, open) => {
                 let addr = addr.to_owned();
-                opened.map_err(|_| SessionError::Slow { addr, waited: patience })??
+                opened.map_err(|_| SessionError::Slow { addr, waited: register_timeout })??
             }
         };
         let epoch = |info: &Option<SessionInfo>| info.as_ref().map_or(0, |info| info.epoch);
@@ -309,7 +310,7 @@ impl SessionLoop {
         let mut verified = self.connector.verify(addr, Some(epoch(&registered.info)));
         // This may wait for unreachable managers, and the node must not be marked down meanwhile.
         loop {
-            match tokio::time::timeout(period.mul_f64(BEAT), &mut verified).await {
+            match tokio::time::timeout(period.mul_f64(HEARTBEAT_FRACTION), &mut verified).await {
                 Ok(result) => break result?,
                 Err(_) => drop(outbox.try_send(message(ToManager::Heartbeat(Heartbeat {})))),
             }
@@ -324,10 +325,10 @@ impl SessionLoop {
             applying: None,
             applied: false,
             acked: None,
-            heard_manager: None,
+            leader_search: None,
             opening: JoinSet::new(),
         };
-        live.stand(self);
+        live.update_leader_search(self);
         live.run(self, period).await
     }
 
@@ -344,7 +345,7 @@ impl SessionLoop {
         self.reporter.restart();
     }
 
-    /// The worker watches the state, and saves what is new.
+    /// Publishes new session information. The worker watches the state and persists it.
     fn learn(&self, mut info: SessionInfo) {
         info.managers.truncate(MANAGERS_MAX);
         self.connector.learn(&info);
@@ -366,27 +367,28 @@ struct Live {
     outbox: mpsc::Sender<AgentMessage>,
     inbox: Streaming<ManagerMessage>,
     assembler: Assembler,
-    /// The worker takes a set; nothing more is read before it has.
+    /// Result of the set that the worker is applying. No message is read until it arrives.
     applying: Option<oneshot::Receiver<Result<(), ApplyError>>>,
-    /// A set of this session was taken.
+    /// Whether a set from this session has been applied.
     applied: bool,
     acked: Option<u64>,
-    /// While no leader hears this manager: looks for one that is heard.
-    heard_manager: Option<BoxFuture<'static, String>>,
-    /// Connections to this node's API that the manager has asked for.
+    /// The search for a manager that can reach the leader, while this manager cannot.
+    leader_search: Option<BoxFuture<'static, String>>,
+    /// Relay connections that are being opened.
     opening: JoinSet<()>,
 }
 
 impl Live {
     async fn run(&mut self, at: &mut SessionLoop, period: Duration) -> Result<End, SessionError> {
-        let mut beat = tokio::time::interval(period.mul_f64(BEAT));
+        let mut beat = tokio::time::interval(period.mul_f64(HEARTBEAT_FRACTION));
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stuck = 0;
         loop {
-            // One message at a time, and only when there is room: nothing here ever waits.
+            // Send one message at a time and only if the queue has room, so that this loop never
+            // blocks.
             let room = self.outbox.capacity() > 0;
             tokio::select! {
-                // Looks again when there is.
+                // Wake up when the queue has room again.
                 () = has_room(&self.outbox), if !room => {}
                 _ = beat.tick() => {
                     // Any queued message counts as a heartbeat; a full outbox is a stuck session.
@@ -410,7 +412,7 @@ impl Live {
                     }
                     self.acknowledge(at);
                 }
-                other = found(&mut self.heard_manager) => {
+                other = found(&mut self.leader_search) => {
                     return Err(SessionError::Leaderless { addr: self.addr.clone(), other });
                 }
                 Some(_) = self.opening.join_next() => {}
@@ -446,7 +448,7 @@ impl Live {
             Some(Ok(message)) => message,
         };
         match message.message {
-            // A newer manager may say more than this version understands.
+            // Ignore a message type that only newer versions know.
             None => {}
             Some(FromManager::Registered(_)) => {
                 return Err(SessionError::Protocol(self.addr.clone()));
@@ -454,7 +456,7 @@ impl Live {
             Some(FromManager::StatusAck(ack)) => at.reporter.acknowledged(ack.sequence),
             Some(FromManager::Info(info)) => {
                 at.learn(info);
-                self.stand(at);
+                self.update_leader_search(at);
             }
             Some(FromManager::Open(open)) => self.open(open.connection, at),
             Some(FromManager::Assignments(piece)) => {
@@ -462,7 +464,7 @@ impl Live {
                     return Ok(());
                 };
                 let (done, result) = oneshot::channel();
-                // The only one under way: there is room unless the worker has ended.
+                // Only one set is in flight, so the queue has room unless the worker has ended.
                 at.worker
                     .try_send(Request::Apply(set, done))
                     .map_err(|_| SessionError::Stopping)?;
@@ -474,8 +476,8 @@ impl Live {
 
     fn open(&mut self, connection: u64, at: &SessionLoop) {
         if self.opening.len() >= CONNECTIONS_MAX {
-            // It waits for an answer no longer than they take.
-            tracing::warn!("the manager asks for too many connections at once; one is left out");
+            // No rejection is sent: the manager's request times out as soon as the pending ones do.
+            tracing::warn!("too many concurrent relay requests from the manager; dropping one");
             return;
         }
         if let Ok(channel) = at.connector.channel(&self.addr) {
@@ -484,23 +486,23 @@ impl Live {
         }
     }
 
-    /// Begins or ends the search for another manager, as this one says that it is heard.
-    fn stand(&mut self, at: &SessionLoop) {
+    /// Starts or stops the search for another manager, depending on whether this one is leaderless.
+    fn update_leader_search(&mut self, at: &SessionLoop) {
         let state = at.state.borrow();
         let info = state.info.as_ref().filter(|info| info.leaderless);
         match info {
-            None => self.heard_manager = None,
-            Some(info) if self.heard_manager.is_none() => {
+            None => self.leader_search = None,
+            Some(info) if self.leader_search.is_none() => {
                 let others = info.managers.iter().map(|manager| manager.addr.clone());
                 let others = others.filter(|addr| !addr.is_empty() && *addr != self.addr);
-                let search = heard_manager(at.connector.clone(), others.collect());
-                self.heard_manager = Some(Box::pin(search));
+                let search = find_manager_with_leader(at.connector.clone(), others.collect());
+                self.leader_search = Some(Box::pin(search));
             }
             Some(_) => {}
         }
     }
 
-    /// Tells the manager what the kernel has, once a set of this session was taken.
+    /// Acknowledges the programmed revision, once a set from this session has been applied.
     fn acknowledge(&mut self, at: &mut SessionLoop) {
         let revision = at.programmed.borrow_and_update().revision;
         if self.applied
@@ -515,8 +517,9 @@ impl Live {
 
     fn send(&self, body: ToManager) {
         if self.outbox.try_send(message(body)).is_err() {
-            // Checked before: only the end of the session closes the outbox, and then all is sent again.
-            tracing::debug!("message not sent: the session ends");
+            // The caller checked for room, so the session has ended. The next session resends
+            // everything.
+            tracing::debug!("message not sent: the session is closing");
         }
     }
 
@@ -524,10 +527,10 @@ impl Live {
         let farewell = async {
             while at.reporter.has_unsent() {
                 let Some(report) = at.reporter.next_report() else {
-                    // Once earlier ones are acknowledged.
+                    // Wait until earlier reports are acknowledged.
                     match self.inbox.next().await {
-                        Some(Ok(said)) => {
-                            if let Some(FromManager::StatusAck(ack)) = said.message {
+                        Some(Ok(received)) => {
+                            if let Some(FromManager::StatusAck(ack)) = received.message {
                                 at.reporter.acknowledged(ack.sequence);
                             }
                         }
@@ -549,15 +552,15 @@ impl Live {
             self.outbox = closed;
             while let Some(Ok(_)) = self.inbox.next().await {}
         };
-        if tokio::time::timeout(GOODBYE_MAX, farewell).await.is_err() {
-            tracing::warn!("the manager did not take the goodbye in time");
+        if tokio::time::timeout(GOODBYE_TIMEOUT, farewell).await.is_err() {
+            tracing::warn!("timed out telling the manager that this node is leaving");
         }
     }
 }
 
 async fn has_room(outbox: &mpsc::Sender<AgentMessage>) {
     if outbox.reserve().await.is_err() {
-        // Closed: the other end of the stream says why.
+        // Closed: the receiving half of the stream reports the error.
         std::future::pending::<()>().await;
     }
 }
@@ -578,8 +581,8 @@ async fn found(search: &mut Option<BoxFuture<'static, String>>) -> String {
     }
 }
 
-/// Asks managers until one says that a leader hears it.
-async fn heard_manager(connector: Arc<dyn Connector>, addrs: Vec<String>) -> String {
+/// Polls the managers' health service until one can reach the leader, and returns its address.
+async fn find_manager_with_leader(connector: Arc<dyn Connector>, addrs: Vec<String>) -> String {
     let mut others: Vec<(String, HealthClient<Channel>)> = addrs
         .into_iter()
         .filter_map(|addr| {
@@ -594,7 +597,7 @@ async fn heard_manager(connector: Arc<dyn Connector>, addrs: Vec<String>) -> Str
             let asked = client.check(HealthCheckRequest {
                 service: DISPATCHER.into(),
             });
-            let answer = tokio::time::timeout(HEARD_MAX, asked).await;
+            let answer = tokio::time::timeout(LEADER_PROBE_TIMEOUT, asked).await;
             if let Ok(Ok(answer)) = answer
                 && answer.into_inner().status() == ServingStatus::Serving
             {
@@ -602,7 +605,7 @@ async fn heard_manager(connector: Arc<dyn Connector>, addrs: Vec<String>) -> Str
             }
         }
         tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
-        wait = (wait * 2).min(HEARD_RETRY_MAX);
+        wait = (wait * 2).min(LEADER_PROBE_RETRY_MAX);
     }
 }
 
@@ -612,7 +615,7 @@ fn message(body: ToManager) -> AgentMessage {
     }
 }
 
-/// tonic puts the reason of a failed connection into the sources only.
+/// Formats a status with its sources, the only place where tonic reports why a connection failed.
 fn describe(status: &tonic::Status) -> String {
     with_causes(format!("{:?}: {}", status.code(), status.message()), status)
 }

@@ -1,9 +1,9 @@
-//! An agent without a node, for measuring managers: the real session over a worker that pretends.
+//! A simulated agent for benchmarking managers: the real session with a fake worker.
 //!
-//! The session loop, its connection, heartbeats, reports and acknowledgements are the real
-//! ones. There is no local store, runtime or data plane: a task runs as soon as it is
-//! assigned, has ended as soon as it shall, and every table is in a kernel at once. Tables
-//! are shown to the [`Observer`], as they came, and forgotten, so that ten thousand of these fit into one process.
+//! The session loop, connection, heartbeats, reports and acknowledgements are real. There is no
+//! local store, runtime or data plane: tasks start and stop instantly, and tables count as
+//! programmed immediately. Tables are passed undecoded to the [`Observer`] and then dropped, so
+//! that ten thousand agents fit into one process.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-pub use super::assignments::held::LARGEST_MESSAGE;
-use super::assignments::held::{AssignmentSet, SetError};
+pub use super::assignments::state::LARGEST_MESSAGE;
+use super::assignments::state::{AssignmentSet, SetError};
 use super::assignments::tables::Programmed;
 use super::session::reporter::Reporter;
 use super::session::request::Request;
 use crate::relay::Relay;
 use crate::session::{Connector, SessionLoop, SessionState};
 
-/// Is shown what happens to agents. Called from their loops: must not wait.
+/// Callbacks for agent events. They run in the agents' loops and must not block.
 pub trait Observer: Send + Sync + 'static {
     /// The agent was given a task.
     fn assigned(&self, task: &Task);
@@ -37,7 +37,7 @@ pub trait Observer: Send + Sync + 'static {
     fn lost(&self, why: &str);
 }
 
-/// One such agent. Ends when it is dropped.
+/// A simulated agent. Stops when dropped.
 pub struct SimulatedAgent {
     reporter: Arc<Reporter>,
     tasks: Arc<Mutex<HashMap<TaskId, i32>>>,
@@ -46,7 +46,7 @@ pub struct SimulatedAgent {
 }
 
 impl SimulatedAgent {
-    /// Looks for a session with one of the managers at `remotes`.
+    /// Starts an agent that connects to one of the managers at `remotes`.
     pub fn start(
         remotes: Vec<String>,
         connector: Arc<dyn Connector>,
@@ -125,9 +125,9 @@ impl Drop for SimulatedAgent {
 }
 
 struct Runner {
-    /// Revision.
+    /// The last applied revision.
     held: u64,
-    /// With the state that was reported last.
+    /// Each task's last reported state.
     tasks: Arc<Mutex<HashMap<TaskId, i32>>>,
     reporter: Arc<Reporter>,
     programmed: watch::Sender<Programmed>,
@@ -180,7 +180,7 @@ impl Runner {
         }
         self.held = set.results_in;
         let mut tasks = self.tasks.lock();
-        // Its own tasks; what many agents are told stays encoded.
+        // Handle only this node's tasks; shared parts stay encoded.
         let own = set.messages.iter().flat_map(|message| &message.changes);
         for change in own.filter_map(|change| change.change.as_ref()) {
             match change {

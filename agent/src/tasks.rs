@@ -1,6 +1,6 @@
-//! One task's life on this node: what it is to do, who does it, and who looks after all of them.
+//! The lifecycle of this node's tasks: state machine, driver and supervisor.
 
-pub(crate) mod board;
+pub(crate) mod status_cache;
 pub(crate) mod driver;
 pub(crate) mod expanded;
 pub(crate) mod health;
@@ -8,4 +8,4 @@ pub mod machine;
 mod recovery;
 pub mod spec;
 pub(crate) mod supervisor;
-pub(crate) mod turn;
+pub(crate) mod fair_lock;

@@ -1,4 +1,4 @@
-//! This node's named volumes, as tasks use them, and who is told of tasks' containers.
+//! The interface through which tasks use this node's volumes and emit container events.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,49 +10,50 @@ use swarm_proto::volumes::UNMOUNTED_VOLUME;
 
 use crate::owner::Owner;
 use crate::runtime::RuntimeError;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 
-/// Whoever keeps the volumes.
+/// The volume store, as used by tasks.
 #[async_trait::async_trait]
 pub trait TaskVolumes: Send + Sync + 'static {
-    /// Makes the volume of a mount, if it is not there, and makes it ready for the task. Returns where it is.
+    /// Creates the mount's volume if necessary, acquires it for the task and returns its path.
     ///
     /// # Errors
-    /// A sentence for people.
-    async fn take(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String>;
+    /// Returns a message for the user if the volume cannot be created, claimed or mounted.
+    async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String>;
 
-    /// The task's container is gone, and with it the volumes that nobody has named.
-    async fn give_back(&self, task: &Task);
+    /// Releases the volumes of a removed task container and deletes its anonymous volumes.
+    async fn release(&self, task: &Task);
 
-    /// Records the owners of the volumes of these expanded tasks, which the agent has found at its start.
+    /// Records the owners of the volumes of the expanded tasks that the agent adopted at startup.
     async fn adopt(&self, _tasks: &[Arc<Task>]) {}
 
     /// Returns the paths that the image of this container declares with `VOLUME`.
     ///
     /// # Errors
-    /// The image's configuration cannot be read.
+    /// Fails if the image's configuration cannot be read.
     async fn image_volumes(&self, _container: &Owner) -> Result<Vec<String>, RuntimeError> {
         Ok(Vec::new())
     }
 
-    /// A task has changed; it is new or gone where one of the two is missing. For people who follow this node's containers.
-    fn saw(&self, _before: Option<&TaskView>, _now: Option<&TaskView>) {}
+    /// Emits the container events for a change of a task. `before` is `None` for a new task, and
+    /// `now` for a removed one.
+    fn task_changed(&self, _before: Option<&TaskView>, _now: Option<&TaskView>) {}
 }
 
-/// Of a node without volumes.
+/// The implementation for a node without volumes.
 #[derive(Debug)]
 pub struct NoVolumes;
 
 #[async_trait::async_trait]
 impl TaskVolumes for NoVolumes {
-    async fn take(&self, _: &Task, _: &Mount) -> Result<PathBuf, String> {
-        Err("this node keeps no volumes".to_owned())
+    async fn acquire(&self, _: &Task, _: &Mount) -> Result<PathBuf, String> {
+        Err("this node does not support volumes".to_owned())
     }
 
-    async fn give_back(&self, _: &Task) {}
+    async fn release(&self, _: &Task) {}
 }
 
-/// Makes the directory that a bind mount asks for, if nothing is there: a file or a socket is fine, too.
+/// Creates a missing bind mount source as a directory, if the mount has `create_source` set.
 pub(crate) async fn make_source(mount: &Mount) -> Result<(), String> {
     let path = Path::new(&mount.source);
     if !mount.create_source || tokio::fs::symlink_metadata(path).await.is_ok() {
@@ -67,7 +68,7 @@ pub(crate) async fn make_source(mount: &Mount) -> Result<(), String> {
     })
 }
 
-/// What the volume of a mount is called. One without a name is this task's alone.
+/// Returns the name of a mount's volume. An anonymous volume gets a name unique to the task.
 pub(crate) fn name(task: &Task, mount: &Mount) -> String {
     match mount.source.as_str() {
         "" => hex::encode(Sha256::digest(format!("{} {}", task.id, mount.target))),
@@ -75,7 +76,7 @@ pub(crate) fn name(task: &Task, mount: &Mount) -> String {
     }
 }
 
-/// Returns the reason to report while the task runs, if its container may hold data that its image means for a volume.
+/// Returns the reason to report while the task runs, if its image has a `VOLUME` without a mount.
 pub(crate) async fn unmounted(volumes: &dyn TaskVolumes, task: &Task) -> Option<Reason> {
     let container = Owner::Task(TaskId::from(&task.id));
     let message = match volumes.image_volumes(&container).await {

@@ -1,4 +1,4 @@
-//! Persons' own containers with real programs, images, volumes and networks. Needs root.
+//! Tests of standalone containers with real processes, images, volumes and networks. Needs root.
 
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
@@ -20,7 +20,7 @@ use swarm_proto::v1::{
     Container, ContainerPhase, ContainerSpec, Mount, MountType, RestartRule, RestartWhen,
 };
 
-/// What a process of `swarmd` has, over the host that outlives it.
+/// Opens `Containers` as a new `swarmd` process would.
 async fn open(host: &Host) -> Containers {
     let runtime = Arc::new(host.runtime());
     let names = env!("CARGO_BIN_EXE_swarm-names").into();
@@ -109,7 +109,7 @@ async fn a_container_keeps_its_files_and_outlives_the_process_that_made_it() {
     web.container.spec.as_mut().unwrap().mounts.push(volume);
     containers.create(web).await.unwrap();
     containers.start("web").await.unwrap();
-    // Filled from the image, or there were no shell.
+    // The volume at /bin is populated from the image; otherwise there would be no shell.
     exec(
         &containers,
         "web",
@@ -123,7 +123,7 @@ async fn a_container_keeps_its_files_and_outlives_the_process_that_made_it() {
     let pid = before.progress.as_ref().unwrap().pid;
 
     containers.close().await;
-    // With what it stands on, which would put back what the next one removes.
+    // Also drops the old data plane, which would otherwise restore what the new one removes.
     drop(containers);
     assert!(is_alive(pid));
     let containers = open(&host).await;
@@ -152,7 +152,7 @@ async fn a_container_keeps_its_files_and_outlives_the_process_that_made_it() {
 }
 
 #[tokio::test]
-async fn a_program_that_ends_is_started_again_and_all_that_it_says_is_in_one_log() {
+async fn a_restarted_container_writes_all_runs_to_one_log() {
     let (host, image) = host().await;
     let containers = open(&host).await;
     let mut again = container("again", &image, "echo run; exit 1");
@@ -183,7 +183,7 @@ async fn a_program_that_ends_is_started_again_and_all_that_it_says_is_in_one_log
 }
 
 #[tokio::test]
-async fn a_program_that_is_not_there_is_told_with_its_code_and_removes_itself() {
+async fn a_missing_executable_yields_exit_code_127_and_triggers_auto_remove() {
     let (host, image) = host().await;
     let containers = open(&host).await;
     let mut missing = container("missing", &image, "");

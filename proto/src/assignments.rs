@@ -1,4 +1,4 @@
-//! Changes of assignments that many nodes get: made once, and read by each of them.
+//! Compression and decoding of the assignment changes that are encoded once for many nodes.
 
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
@@ -6,30 +6,32 @@ use prost::{DecodeError, Message as _};
 use crate::defaults::MESSAGE_MAX;
 use crate::v1::{AssignmentChange, AssignmentChanges, Assignments};
 
-/// Encoded bytes from which on it is worth compressing. A row of a table has some 150 bytes, most of them identifiers of
-/// 25 letters that stand for 16 bytes, and several of them the same in each row of a service: of a hundred rows a quarter
-/// is left, of four 0.42 (measured).
+/// Minimum encoded size worth compressing, in bytes. A table row has about 150 bytes, mostly
+/// 25-character IDs of 16 bytes each, several of which repeat in every row of a service. Measured:
+/// 100 rows compress to 25 %, and four rows to 42 %.
 const PACKED_MIN: usize = 512;
-/// zstd's fastest level, once for all nodes.
+/// zstd's fastest compression level.
 const LEVEL: i32 = 1;
-/// What a zstd frame begins with (RFC 8878, 3.1.1). No encoded message does: it would be a field 5 of [`AssignmentChanges`].
+/// Magic number of a zstd frame (RFC 8878, 3.1.1). No encoded [`AssignmentChanges`] starts with it,
+/// because it would be field 5.
 const FRAME: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Why changes cannot be read.
+/// An error while decoding changes.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangesError {
-    /// Not a zstd frame, or one of more bytes than a message may have.
-    #[error("a part that was compressed cannot be read: {0}")]
+    /// The zstd frame is invalid or expands beyond the message size limit.
+    #[error("cannot decompress a shared part: {0}")]
     Packed(#[from] std::io::Error),
-    /// Not the message that it should be.
+    /// The protobuf message is invalid.
     #[error(transparent)]
     Message(#[from] DecodeError),
-    /// They have more bytes than there is room for.
+    /// The changes exceed the caller's size budget.
     #[error("the changes are too large")]
     TooLarge,
 }
 
-/// An encoded [`AssignmentChanges`] as a part of [`Assignments::shared`].
+/// Turns an encoded [`AssignmentChanges`] into a part of [`Assignments::shared`], compressing it if
+/// that saves space.
 #[must_use]
 pub fn pack(part: Bytes) -> Bytes {
     if part.len() < PACKED_MIN {
@@ -41,7 +43,7 @@ pub fn pack(part: Bytes) -> Bytes {
     }
 }
 
-/// The message that was made a part.
+/// Reverses [`pack`].
 fn unpack(part: Bytes) -> Result<Bytes, ChangesError> {
     match part.starts_with(&FRAME) {
         true => Ok(zstd::bulk::decompress(&part, MESSAGE_MAX)?.into()),
@@ -50,10 +52,10 @@ fn unpack(part: Bytes) -> Result<Bytes, ChangesError> {
 }
 
 impl Assignments {
-    /// All changes of the message, in their order. Takes the bytes of those that other nodes get, too, from `room`.
+    /// Returns all changes in order. Subtracts the size of the shared parts from the budget `room`.
     ///
     /// # Errors
-    /// A part cannot be read, or they have more bytes than there is room for.
+    /// Fails if a part cannot be decoded or the budget is exceeded.
     pub fn into_changes(self, room: &mut usize) -> Result<Vec<AssignmentChange>, ChangesError> {
         let mut changes = Vec::new();
         for part in self.shared {
@@ -99,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_packed_is_read_and_a_table_is_much_smaller() {
+    fn packed_changes_round_trip_and_tables_compress_well() {
         for count in [0, 1, 3, 4, 100] {
             let made = rows(count);
             let plain = Bytes::from(made.encode_to_vec());
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_large_or_no_frame_is_refused() {
+    fn oversized_changes_and_invalid_frames_are_refused() {
         let part = pack(rows(100).encode_to_vec().into());
         let refused = of(vec![part.clone(), part]).into_changes(&mut 20_000);
         assert!(matches!(refused, Err(ChangesError::TooLarge)));

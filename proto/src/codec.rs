@@ -1,7 +1,7 @@
-//! How messages become bytes and back: prost, with buffers of the size that a message needs.
+//! A prost codec for tonic with small initial buffers.
 //!
-//! tonic's own codec gives each call 16 KiB of buffers at once. A manager holds a stream of each
-//! agent, on which hardly anything larger than a heartbeat passes most of the time.
+//! tonic's own codec allocates 16 KiB of buffers per call. A manager holds one stream per agent,
+//! and most of the time those streams carry only heartbeats.
 
 use std::marker::PhantomData;
 
@@ -9,9 +9,9 @@ use prost::Message;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-/// Bytes that a buffer begins with, and grows by while it is read.
+/// Initial size of a buffer, and its growth step while reading, in bytes.
 const BUFFER: usize = 512;
-/// Encoded bytes after which messages that are ready are handed on; tonic's default.
+/// Encoded bytes after which buffered messages are flushed; tonic's default.
 const YIELD_AT: usize = 32 << 10;
 
 /// Encodes `T`, decodes `U`. The generated clients and servers use it.
@@ -52,7 +52,7 @@ impl<T: Message> Encoder for Lean<T> {
     type Error = Status;
 
     fn encode(&mut self, item: T, buf: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // Once, instead of doubling on the way.
+        // Reserve once instead of growing repeatedly.
         buf.reserve(item.encoded_len());
         item.encode(buf)
             .map_err(|error| Status::internal(format!("a message could not be encoded: {error}")))

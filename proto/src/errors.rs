@@ -2,13 +2,13 @@
 
 use std::error::Error;
 
-/// An error with its causes: many libraries say what has happened only there.
+/// Formats an error with its sources, where many libraries put the actual cause.
 #[must_use]
 pub fn chain(error: &dyn Error) -> String {
     with_causes(error.to_string(), error)
 }
 
-/// The text, with those causes of the error that are not in it yet.
+/// Appends to `text` those of the error's sources that it does not contain yet.
 #[must_use]
 pub fn with_causes(mut text: String, error: &dyn Error) -> String {
     let mut source = error.source();

@@ -1,9 +1,9 @@
-//! Making and reading what a check of the network has found.
+//! Constructors and accessors for the findings of a network check.
 
 use crate::v1::{Denial, Hop, HopKind, HopState};
 
 impl HopKind {
-    /// "route"
+    /// Returns the lowercase name, such as "route".
     #[must_use]
     pub fn word(self) -> String {
         self.as_str_name()
@@ -11,8 +11,8 @@ impl HopKind {
             .to_lowercase()
     }
 
-    /// It is as it should be.
-    pub fn well(self, text: impl Into<String>) -> Hop {
+    /// Returns a finding for a healthy hop.
+    pub fn healthy(self, text: impl Into<String>) -> Hop {
         Hop {
             kind: self.into(),
             text: text.into(),
@@ -20,27 +20,27 @@ impl HopKind {
         }
     }
 
-    /// It was wrong, and packets pass again.
-    pub fn mended(self, text: impl Into<String>, advice: impl Into<String>) -> Hop {
+    /// Returns a finding for a fault that was repaired.
+    pub fn repaired(self, text: impl Into<String>, advice: impl Into<String>) -> Hop {
         Hop {
             state: HopState::Mended.into(),
             advice: advice.into(),
-            ..self.well(text)
+            ..self.healthy(text)
         }
     }
 
-    /// Packets stop here.
+    /// Returns a finding for a hop that drops packets.
     pub fn broken(self, text: impl Into<String>, advice: impl Into<String>) -> Hop {
         Hop {
             state: HopState::Broken.into(),
             advice: advice.into(),
-            ..self.well(text)
+            ..self.healthy(text)
         }
     }
 }
 
 impl Hop {
-    /// It concerns this network only.
+    /// Limits the finding to one network.
     #[must_use]
     pub fn on(self, network: &str) -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Hop {
         }
     }
 
-    /// It concerns this task only.
+    /// Limits the finding to one task.
     #[must_use]
     pub fn of(self, task: &str) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl Hop {
 }
 
 impl Denial {
-    /// Adds up those of one kind. The most frequent come first.
+    /// Merges denials with the same network, source, destination and port. Most frequent first.
     #[must_use]
     pub fn sum(all: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut counts = std::collections::BTreeMap::new();

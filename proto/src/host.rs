@@ -1,8 +1,8 @@
-//! What a container may have of its host, as managers and agents both read it.
+//! Interpretation of a container's host options, shared by managers and agents.
 
 use crate::v1::HostDevice;
 
-/// Resources that a process can have limits of.
+/// The valid ulimit names.
 pub const ULIMITS: [&str; 16] = [
     "as",
     "core",
@@ -23,7 +23,7 @@ pub const ULIMITS: [&str; 16] = [
 ];
 
 impl HostDevice {
-    /// Whether it is meant by its name in the Container Device Interface, "nvidia.com/gpu=all", and not by its path.
+    /// Whether the device is given by CDI name, such as "nvidia.com/gpu=all", rather than by path.
     #[must_use]
     pub fn has_name(&self) -> bool {
         !self.path_on_host.starts_with('/') && self.path_on_host.contains('=')

@@ -1,7 +1,7 @@
-//! Identifiers: random UUIDs (version 4), written as 25 base-36 characters, as Swarm's identifiers are.
+//! IDs: random version 4 UUIDs, written as 25 base-36 characters as in Docker Swarm.
 //!
-//! People type unique prefixes of them, so they are not ordered by time. Only those of a crowd that is made
-//! at once begin alike: see [`Siblings`].
+//! Users type unique prefixes of IDs, so IDs are not ordered by time. Only those of a large batch
+//! share a prefix: see [`Siblings`].
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 
-/// Characters of an identifier.
+/// Length of an ID in characters.
 pub const ID_LEN: usize = 25;
 
 /// A random UUID as 25 lower-case base-36 characters, zero-padded on the left.
@@ -20,29 +20,29 @@ pub fn random_id() -> String {
     encode(random())
 }
 
-/// `rand`'s generator has its bits from the system, and needs no call of it for each identifier.
+/// Generates a UUID with `rand`, which is seeded by the OS and needs no system call per ID.
 fn random() -> u128 {
     uuid::Builder::from_random_bytes(rand::random())
         .into_uuid()
         .as_u128()
 }
 
-/// Identifiers that are made together.
+/// A generator for the IDs of a batch of objects.
 ///
-/// The first sixteen are independent. Any more have their first 16 bits (about three characters) in common, and 106
-/// random bits each. Objects are kept in trees ordered by their identifiers, and a transaction copies the
-/// leaves that it touches: those of a thousand tasks that come and go together are few if they are neighbours.
+/// The first sixteen IDs are independent. Later ones share their first 16 bits (about three
+/// characters) and have 106 random bits each. Objects are stored in trees ordered by ID, and a
+/// transaction copies each leaf that it touches, so adjacent IDs make large batches cheaper.
 #[derive(Debug)]
 pub struct Siblings {
     independent: u32,
     family: u128,
 }
 
-/// What each of many siblings has of its own: all but the first 16 bits.
+/// Mask of the bits that differ between siblings: all but the first 16.
 const OWN_BITS: u128 = (1 << 112) - 1;
 
 impl Siblings {
-    /// None yet.
+    /// Starts a new batch.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -51,7 +51,7 @@ impl Siblings {
         }
     }
 
-    /// Another one.
+    /// Returns the next ID.
     pub fn next_id(&mut self) -> String {
         if let Some(left) = self.independent.checked_sub(1) {
             self.independent = left;
@@ -95,23 +95,23 @@ pub fn is_id(text: &str) -> bool {
             .all(|b| b.is_ascii_digit() || b.is_ascii_lowercase())
 }
 
-/// The 64 hexadecimal digits by which Docker's clients know a container. Of a task's and of a person's alike: nobody has to
-/// keep both. People type the first of them, and the first 12 are its host name.
+/// Derives the 64-hex-digit Docker ID from a task or container ID, so that it need not be stored.
+/// Its first 12 digits are a standalone container's default hostname.
 #[must_use]
 pub fn docker_id(id: &str) -> String {
     hex::encode(Sha256::digest(format!("container {id}")))
 }
 
-/// Bytes that an identifier may have to be kept in place.
+/// Maximum length in bytes of an ID that is stored inline.
 const SHORT: usize = 30;
 
-/// The text of an identifier. Those that we make are kept in place: the state's maps hold
-/// millions of them, and neither comparing nor copying them should touch other memory.
+/// The text of an ID. Generated IDs are stored inline: the state's maps hold millions of them, and
+/// comparing or copying one should not follow a pointer.
 #[derive(Clone)]
 enum Text {
-    /// Filled up with zeros.
+    /// Length and zero-padded bytes.
     Short(u8, [u8; SHORT]),
-    /// Somebody else's idea of an identifier.
+    /// A longer ID from external input.
     Long(Arc<str>),
 }
 
@@ -141,7 +141,7 @@ impl From<&str> for Text {
     }
 }
 
-// All as for the text itself: maps are searched with a `&str`.
+// These must agree with the implementations for `str`, because maps are searched by `&str`.
 
 impl PartialEq for Text {
     #[inline]
@@ -168,7 +168,7 @@ impl Ord for Text {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (self, other) {
-            // A text that another begins with has zeros where that goes on.
+            // Zero padding sorts a prefix before the longer text; the length breaks ties.
             (Self::Short(length, bytes), Self::Short(other_length, other)) => {
                 bytes.cmp(other).then_with(|| length.cmp(other_length))
             }
@@ -190,7 +190,7 @@ macro_rules! id_type {
         pub struct $name(Text);
 
         impl $name {
-            /// A new random one. Not for use in `apply`: proposers make identifiers.
+            /// Generates a random ID. Not for use in `apply`: proposers generate IDs.
             #[must_use]
             pub fn random() -> Self {
                 Self(random_id().as_str().into())
@@ -280,11 +280,11 @@ id_type!(
     TaskId
 );
 id_type!(
-    /// A container that a person has made on one node, beside the services.
+    /// A standalone container.
     ContainerId
 );
 id_type!(
-    /// A container that a person has made for the whole cluster.
+    /// A standalone container created through the cluster-wide Docker API.
     ClusterContainerId
 );
 id_type!(
@@ -300,7 +300,7 @@ id_type!(
     ConfigId
 );
 id_type!(
-    /// What a stack was before one of its deployments.
+    /// The saved state of a stack before one of its deployments.
     StackRevisionId
 );
 id_type!(
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_siblings_all_but_the_first_begin_alike_and_all_are_different() {
+    fn siblings_are_distinct_and_share_a_prefix_after_the_first_sixteen() {
         let mut siblings = Siblings::new();
         let ids: Vec<String> = (0..1000).map(|_| siblings.next_id()).collect();
         assert!(
@@ -350,7 +350,7 @@ mod tests {
         let beginnings = |ids: &[String]| -> std::collections::BTreeSet<String> {
             ids.iter().map(|id| id[..2].to_owned()).collect()
         };
-        // Sixteen times the same of 555 is not by chance, nor one in a thousand that is far off.
+        // There are 555 two-character prefixes, so neither assertion holds by chance.
         assert!(beginnings(&ids[..16]).len() > 2);
         assert!(beginnings(&ids[16..]).len() <= 2);
     }

@@ -1,6 +1,6 @@
-//! References of images: `nginx`, `host:5000/a/b:tag`, `…@sha256:…`.
+//! Image references: `nginx`, `host:5000/a/b:tag`, `…@sha256:…`.
 //!
-//! One grammar for the command line, the managers' border and the nodes that pull. Pure.
+//! One grammar for the CLI, the managers' validation and the nodes' pulls. Pure.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// Longest name (registry and path), as in the distribution specification.
 const NAME_MAX: usize = 255;
-/// Where images come from whose reference names no registry.
+/// The default registry.
 const HUB: &str = "docker.io";
 /// Longest tag.
 const TAG_MAX: usize = 128;
@@ -22,22 +22,22 @@ pub struct ImageRef {
     digest: Option<String>,
 }
 
-/// Text that is no image reference.
+/// An error from parsing an image reference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageRefError {
-    /// Nothing was given.
+    /// The reference is empty.
     #[error("ContainerSpec: image reference must be provided")]
     Empty,
-    /// Something was, but not a reference.
+    /// The reference is malformed.
     #[error("ContainerSpec: {0:?} is not a valid repository/tag")]
     Malformed(String),
 }
 
 impl ImageRef {
-    /// Reads a reference.
+    /// Parses a reference.
     ///
     /// # Errors
-    /// See [`ImageRefError`].
+    /// Fails if the text is empty or malformed.
     pub fn parse(text: &str) -> Result<Self, ImageRefError> {
         if text.is_empty() {
             return Err(ImageRefError::Empty);
@@ -78,7 +78,7 @@ impl ImageRef {
             tag: tag.map(str::to_owned),
             digest: digest.map(str::to_owned),
         };
-        // With the registry that is meant when none is named.
+        // The length limit includes the default registry.
         let length = image.registry().len() + 1 + image.repository().len();
         (well_formed && length.max(name.len()) <= NAME_MAX).then_some(image)
     }
@@ -87,13 +87,13 @@ impl ImageRef {
     #[must_use]
     pub fn registry(&self) -> &str {
         match self.registry.as_deref() {
-            // An old name of the same.
+            // A legacy name of Docker Hub.
             None | Some("index.docker.io") => HUB,
             Some(registry) => registry,
         }
     }
 
-    /// What the registry knows it by: `library/nginx` for `nginx`.
+    /// The repository path in the registry: `library/nginx` for `nginx`.
     #[must_use]
     pub fn repository(&self) -> Cow<'_, str> {
         if self.registry() == HUB && !self.path.contains('/') {
@@ -117,7 +117,7 @@ impl ImageRef {
         self.digest.as_deref()
     }
 
-    /// With everything that it leaves out: `docker.io/library/nginx:latest`.
+    /// The fully qualified reference: `docker.io/library/nginx:latest`.
     #[must_use]
     pub fn whole(&self) -> String {
         let mut text = format!("{}/{}", self.registry(), self.repository());
@@ -132,7 +132,7 @@ impl ImageRef {
         text
     }
 
-    /// The same image, and this digest: as it was written, with its tag.
+    /// Returns the reference as written, with its tag, pinned to `digest`.
     #[must_use]
     pub fn pinned(&self, digest: &str) -> Self {
         Self {
@@ -189,7 +189,7 @@ fn is_registry(text: &str) -> bool {
                 .bytes()
                 .all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
-    // A name that ends in a number is taken for an address wherever addresses are read.
+    // URL parsers treat a host that ends in a number as an IPv4 address.
     let last = host.rsplit('.').next().unwrap_or(host);
     let hex = last
         .strip_prefix("0x")
@@ -224,7 +224,7 @@ fn is_tag(text: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'))
 }
 
-/// Of the kinds there are, the one that nodes check.
+/// Accepts only sha256, the one digest algorithm that nodes verify.
 fn is_digest(text: &str) -> bool {
     text.strip_prefix("sha256:").is_some_and(|hex| {
         let digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
@@ -241,7 +241,7 @@ mod tests {
     const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn references_that_people_write_are_read_back_as_written() {
+    fn common_references_round_trip() {
         for (text, registry) in [
             ("nginx", "docker.io"),
             ("nginx:1.27-alpine", "docker.io"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_reference_leaves_out_is_filled_in() {
+    fn omitted_parts_of_a_reference_get_defaults() {
         let whole = |text: &str| ImageRef::parse(text).unwrap().whole();
         assert_eq!(whole("nginx"), "docker.io/library/nginx:latest");
         assert_eq!(whole("index.docker.io/a/b:1"), "docker.io/a/b:1");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pinned_reference_keeps_the_users_words() {
+    fn a_pinned_reference_keeps_its_spelling() {
         let pin = |image: &str| ImageRef::parse(image).unwrap().pinned(DIGEST).to_string();
         assert_eq!(pin("nginx"), format!("nginx:latest@{DIGEST}"));
         assert_eq!(pin("h:5000/a/b:1"), format!("h:5000/a/b:1@{DIGEST}"));
@@ -313,7 +313,7 @@ mod tests {
             "-a",
             "a@",
             &"a".repeat(256),
-            // With docker.io/library before it.
+            // Too long once docker.io/library is prepended.
             &"a".repeat(240),
             &"a".repeat(64),
         ] {
@@ -335,7 +335,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_accepted_prints_as_it_was_given(text in "[a-z0-9A-F.:/@\\[\\]_-]{0,40}") {
+        fn accepted_references_round_trip(text in "[a-z0-9A-F.:/@\\[\\]_-]{0,40}") {
             if let Ok(image) = ImageRef::parse(&text) {
                 prop_assert_eq!(image.to_string(), text);
                 let whole = ImageRef::parse(&image.whole()).unwrap();

@@ -1,11 +1,12 @@
-//! Jobs: services whose tasks are to end. What apply, the orchestrator and the command line agree on. Pure.
+//! Jobs: services whose tasks run to completion. Shared by apply, the orchestrator and the CLI.
+//! Pure.
 
 use prost_types::Timestamp;
 
 use crate::v1::service_mode::Mode;
 use crate::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, ServiceSpec, Task, TaskState};
 
-/// Runs of a job that are kept for people to read.
+/// Number of runs retained per job.
 pub const RUNS_KEPT: usize = 10;
 
 impl ReplicatedJob {
@@ -15,7 +16,7 @@ impl ReplicatedJob {
         self.max_concurrent.unwrap_or(1)
     }
 
-    /// How many tasks are to end well in a run.
+    /// How many tasks must complete successfully in a run.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total_completions.unwrap_or_else(|| self.at_once())
@@ -23,7 +24,7 @@ impl ReplicatedJob {
 }
 
 impl ServiceSpec {
-    /// Its tasks are to end.
+    /// Whether the service is a job.
     #[must_use]
     pub fn is_job(&self) -> bool {
         let mode = self.mode.and_then(|mode| mode.mode);
@@ -32,7 +33,7 @@ impl ServiceSpec {
 }
 
 impl JobRun {
-    /// Another one has taken its place, if it went on.
+    /// Marks the run as replaced if it is still running.
     pub fn replace(&mut self, at: Option<Timestamp>) {
         if self.state() == RunState::Running {
             self.set_state(RunState::Replaced);
@@ -42,23 +43,23 @@ impl JobRun {
 }
 
 impl Service {
-    /// The present run of a job: the last that has begun.
+    /// The job's current run: the one started last.
     #[must_use]
-    pub fn present_run(&self) -> Option<&JobRun> {
+    pub fn current_run(&self) -> Option<&JobRun> {
         self.runs.last()
     }
 
-    /// Whether a run of a job leaves those before it alone. More than are kept never go on together.
+    /// Whether runs may overlap. At most [`RUNS_KEPT`] runs are active at once.
     #[must_use]
-    pub fn runs_go_on_together(&self) -> bool {
+    pub fn runs_may_overlap(&self) -> bool {
         let schedule = self.spec.as_ref().and_then(|spec| spec.schedule.as_ref());
         schedule.is_some_and(|schedule| schedule.overlap() == Overlap::Allow)
     }
 
-    /// Begins another run of a job, in place of one that goes on, unless both may. `due_at` is absent if somebody has asked
-    /// for it.
+    /// Starts a new run, which replaces an active one unless runs may overlap. `due_at` is `None`
+    /// for a manual run.
     pub fn begin_run(&mut self, at: Option<Timestamp>, due_at: Option<Timestamp>) {
-        if !self.runs_go_on_together() {
+        if !self.runs_may_overlap() {
             self.runs.iter_mut().for_each(|run| run.replace(at));
         }
         let numbers = self.runs.iter().map(|run| run.number);
@@ -68,12 +69,12 @@ impl Service {
             due_at,
             ..JobRun::default()
         });
-        self.forget_runs();
+        self.prune_runs();
     }
 
-    /// Notes that a run was due and did not begin.
+    /// Records that a scheduled run was skipped.
     pub fn skip_run(&mut self, at: Option<Timestamp>, due_at: Option<Timestamp>) {
-        // The last one is that which goes on.
+        // The active run must stay last.
         let before_the_last = self.runs.len().saturating_sub(1);
         let skipped = JobRun {
             state: RunState::Skipped.into(),
@@ -82,17 +83,17 @@ impl Service {
             ..JobRun::default()
         };
         self.runs.insert(before_the_last, skipped);
-        self.forget_runs();
+        self.prune_runs();
     }
 
-    fn forget_runs(&mut self) {
+    fn prune_runs(&mut self) {
         let surplus = self.runs.len().saturating_sub(RUNS_KEPT);
         self.runs.drain(..surplus);
     }
 }
 
 impl Task {
-    /// What the cluster wants of it, as people read it: a job's task is to be complete.
+    /// The desired state for display. A job's task shows COMPLETE.
     #[must_use]
     pub fn shown_desired_state(&self) -> TaskState {
         let wanted = self.desired_state();
@@ -109,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_takes_the_place_of_the_one_before_and_ten_are_kept() {
+    fn a_run_replaces_the_previous_one_and_ten_are_retained() {
         let mut job = Service::default();
         job.begin_run(None, None);
         job.begin_run(None, None);
@@ -125,6 +126,6 @@ mod tests {
             job.begin_run(None, None);
         }
         assert_eq!(job.runs.len(), RUNS_KEPT);
-        assert_eq!(job.present_run().map(|run| run.number), Some(22));
+        assert_eq!(job.current_run().map(|run| run.number), Some(22));
     }
 }

@@ -1,4 +1,4 @@
-//! The kinds of objects, in one list, and what all of them have.
+//! The list of object kinds, and the accessors that they have in common.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use crate::v1::{
     TaskState, TaskStatus, object,
 };
 
-/// Calls the macro `$make` with every kind of object, in the order in which they refer to each other.
+/// Calls the macro `$make` with every kind of object, in dependency order.
 ///
-/// For each: its message, the type of its identifiers, what people call one and many, and the feature level
-/// (`level.rs`) since which managers know it. A new kind is a line here, its messages in `objects.proto` and
-/// `store.proto`, and a file for each thing that is done with it.
+/// Each entry has the message, the ID type, the singular and plural names, and the feature level
+/// (`level.rs`) that introduced the kind. A new kind needs a line here, its messages in
+/// `objects.proto` and `store.proto`, and a file in each component that handles it.
 #[macro_export]
 macro_rules! kinds {
     ($make:ident) => {
@@ -38,7 +38,7 @@ fn version(meta: Option<&Meta>) -> u64 {
 
 macro_rules! objects {
     ($($Kind:ident($Id:ident) $one:ident $many:ident since $level:literal,)*) => {
-        /// All kinds, in the order in which they refer to each other.
+        /// All kinds, in dependency order.
         pub const KINDS: &[ObjectKind] = &[$(ObjectKind::$Kind),*];
 
         $(
@@ -93,7 +93,7 @@ macro_rules! objects {
         }
 
         impl ObjectKind {
-            /// As in sentences: "service".
+            /// The name for messages, such as "service".
             #[must_use]
             pub fn word(self) -> &'static str {
                 match self {
@@ -102,7 +102,7 @@ macro_rules! objects {
                 }
             }
 
-            /// The feature level since which managers know it.
+            /// The feature level that introduced the kind.
             pub(crate) fn since(self) -> u32 {
                 match self {
                     $(Self::$Kind => $level,)*
@@ -116,7 +116,7 @@ macro_rules! objects {
 kinds!(objects);
 
 impl Task {
-    /// How far it is, as its agent or a manager has said last.
+    /// The task's last reported state.
     #[must_use]
     pub fn state(&self) -> TaskState {
         (self.status.as_ref()).map_or(TaskState::New, TaskStatus::state)
@@ -124,8 +124,8 @@ impl Task {
 }
 
 impl Node {
-    /// The program that has a port of this node which a service is to be published on: as far as the node has reported,
-    /// and is up.
+    /// Returns the host program that already uses the published port, according to the node's last
+    /// report. Ignores nodes that are not ready.
     #[must_use]
     pub fn program_at(&self, port: &PortConfig) -> Option<&TakenPort> {
         let status = self.status.as_ref()?;
@@ -142,7 +142,7 @@ impl Node {
 }
 
 impl TakenPort {
-    /// Who has it, for a sentence.
+    /// The program that holds the port, for messages.
     #[must_use]
     pub fn holder(&self) -> &str {
         match self.program.as_str() {
@@ -153,7 +153,7 @@ impl TakenPort {
 }
 
 impl PortProtocol {
-    /// As people write it: "tcp".
+    /// The lowercase name, such as "tcp".
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -167,7 +167,7 @@ impl PortProtocol {
 macro_rules! named {
     ($($Spec:ty),*) => {$(
         impl $Spec {
-            /// The name that people gave it; may be empty.
+            /// The user-given name; may be empty.
             #[must_use]
             pub fn name(&self) -> &str {
                 (self.annotations.as_ref()).map_or("", |annotations| annotations.name.as_str())
@@ -186,7 +186,7 @@ named!(
 macro_rules! named_by_spec {
     ($($Kind:ident),*) => {$(
         impl $Kind {
-            /// The name that people gave it; may be empty.
+            /// The user-given name; may be empty.
             #[must_use]
             pub fn name(&self) -> &str {
                 self.spec.as_ref().map_or("", |spec| spec.name())
@@ -198,7 +198,7 @@ macro_rules! named_by_spec {
 named_by_spec!(Cluster, Config, Network, Secret, Service);
 
 impl Node {
-    /// The name of its host; its ID while that is not known.
+    /// The node's hostname, or its ID while the hostname is unknown.
     #[must_use]
     pub fn hostname(&self) -> &str {
         let known = self.description.as_ref().map(|known| &known.hostname);
@@ -230,7 +230,7 @@ mod tests {
         };
     }
 
-    /// Snapshots are written by these numbers.
+    /// The snapshot writer relies on these numbers.
     #[test]
     fn a_kind_has_the_number_of_its_field() {
         for object in kinds!(one_of_each) {

@@ -1,8 +1,9 @@
-//! Nodes of different versions in one cluster: what each of them can do.
+//! Feature levels, which let nodes of different versions share a cluster.
 //!
-//! Managers keep one state only if each applies an entry of the log alike. So every transaction says which feature level
-//! it needs, every node says which it has, and nothing is proposed that the oldest manager could not apply. Tasks go to
-//! nodes that can run them, and an agent refuses assignments that need more than it has.
+//! Replicas stay equal only if all managers apply each log entry identically. So every transaction
+//! carries the level that it needs, every node reports its level, and nothing is proposed that the
+//! oldest manager could not apply. Tasks are placed on nodes that can run them, and an agent
+//! rejects assignments above its level.
 
 use crate::names::is_attachment;
 use crate::network::{Driver, SLOT_ADDRESSES};
@@ -12,19 +13,20 @@ use crate::v1::{
     Task, TaskSpec, Transaction, object, store_action,
 };
 
-/// What this build can do. One more with everything that an earlier build would refuse, ignore or do otherwise: a kind of
-/// object, an action, a field that apply or an agent goes by.
+/// This build's feature level. Increment it for anything that an earlier build would reject, ignore
+/// or handle differently: an object kind, an action, or a field that apply or an agent acts on.
 ///
-/// 2: ports that every node publishes; numbered specs of services, and rollbacks.
-/// 3: what only clients of Docker's API say of a service; persons' own containers on the cluster's networks;
-/// ports of mode host at one address; containers that are made for the whole cluster; people's certificates for Docker's API;
-/// managers reach the API of each node.
-/// 4: secrets, configs and named volumes of services.
-/// 5: jobs; what tasks have of their nodes; services that wait for others; stacks; what only clients of Docker's API say of
-/// the cluster.
-/// 6: networks that are encrypted, have IPv6, grow, have a policy, or are no overlays; addresses of slots.
-/// 7: epochs, backups, new roots, autolock, roles of people; measured use; tasks that move, or wait for a silent node.
-/// 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
+/// - 2: ingress ports; service revisions and rollbacks.
+/// - 3: extra Docker API fields of services; standalone containers on cluster networks; host-mode
+///   ports on one address; cluster-wide containers; user certificates for the Docker API; the relay
+///   from managers to each node's API.
+/// - 4: secrets, configs and named volumes of services.
+/// - 5: jobs; host options of tasks; service dependencies; stacks; extra Docker API fields of the
+///   cluster.
+/// - 6: encrypted, IPv6, growing and non-overlay networks; network policies; slot addresses.
+/// - 7: epochs, backups, root rotation, autolock, user roles; usage reports; rebalancing;
+///   `--on-silence`.
+/// - 8: volume claims and restricted volumes; agents report an image's unmounted `VOLUME`.
 pub const LEVEL: u32 = 8;
 
 /// Since this level agents check volume claims, and report an image's unmounted `VOLUME`.
@@ -33,10 +35,10 @@ pub const OWNERSHIP: u32 = 8;
 /// Since this level a cluster can be recovered, rotate its root and upgrade itself.
 pub const OPERATIONS: u32 = 7;
 
-/// Since this level networks can be more than a plain overlay of IPv4.
+/// Since this level networks other than plain IPv4 overlays are supported.
 pub const NETWORKS: u32 = 6;
 
-/// Since this level an agent opens the connections to its node's API that managers ask for.
+/// Since this level agents open relay connections for managers.
 pub const RELAY: u32 = 3;
 
 /// The level that a node must have to run this task.
@@ -62,24 +64,24 @@ pub fn to_run(task: &Task) -> u32 {
     {
         return NETWORKS;
     }
-    if task.spec.as_ref().is_some_and(|spec| is_since_fifth(spec)) {
+    if task.spec.as_ref().is_some_and(|spec| needs_level_5(spec)) {
         return 5;
     }
-    if task.spec.as_ref().is_some_and(|spec| is_since_fourth(spec)) {
+    if task.spec.as_ref().is_some_and(|spec| needs_level_4(spec)) {
         return 4;
     }
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-    if is_attachment(task) || ports.clone().any(is_since_third) {
+    if is_attachment(task) || ports.clone().any(port_needs_level_3) {
         return 3;
     }
     let second = task.networks.iter().any(|network| network.ingress)
-        || task.spec.as_ref().is_some_and(|spec| is_asked_early(spec))
-        || ports.into_iter().any(is_since_second);
+        || task.spec.as_ref().is_some_and(|spec| has_start_interval(spec))
+        || ports.into_iter().any(port_needs_level_2);
     if second { 2 } else { 1 }
 }
 
-/// The level that a node must have to be on this network; 0 = any. An older one would send in the clear what is to be
-/// encrypted, or let in who is to be refused.
+/// The level that a node needs to join this network; 0 = any. An older node would send unencrypted
+/// traffic or ignore the network's policy.
 #[must_use]
 pub fn to_join(network: &Network) -> u32 {
     let is_new = network.is(|spec| {
@@ -105,15 +107,15 @@ fn has_slot_addresses(spec: &ServiceSpec) -> bool {
     networks.any(|network| network.driver_opts.contains_key(SLOT_ADDRESSES))
 }
 
-/// Secrets, configs or named volumes.
-fn is_since_fourth(spec: &TaskSpec) -> bool {
+/// Whether the spec uses secrets, configs or named volumes.
+fn needs_level_4(spec: &TaskSpec) -> bool {
     spec.container.as_ref().is_some_and(|container| {
         !container.secrets.is_empty() || !container.configs.is_empty() || has_volumes(container)
     })
 }
 
-/// Options of the host, of the log, resources with names of their own, parts of volumes.
-fn is_since_fifth(spec: &TaskSpec) -> bool {
+/// Whether the spec uses host options, a log driver, generic resources or newer mount options.
+fn needs_level_5(spec: &TaskSpec) -> bool {
     let mounts = (spec.container.iter()).flat_map(|container| &container.mounts);
     spec.host.is_some()
         || spec.log_driver.is_some()
@@ -126,36 +128,36 @@ fn is_since_fifth(spec: &TaskSpec) -> bool {
         })
 }
 
-/// Jobs, services that wait for others, and what only their tasks have.
-fn is_service_since_fifth(spec: &ServiceSpec) -> bool {
+/// Whether the service is a job, has dependencies, or has a task spec that needs level 5.
+fn service_needs_level_5(spec: &ServiceSpec) -> bool {
     let mode = spec.mode.and_then(|mode| mode.mode);
     spec.schedule.is_some()
         || !spec.depends_on.is_empty()
         || matches!(mode, Some(Mode::ReplicatedJob(_) | Mode::GlobalJob(_)))
-        || spec.task.as_ref().is_some_and(|task| is_since_fifth(task))
+        || spec.task.as_ref().is_some_and(|task| needs_level_5(task))
 }
 
-/// Whether a container has what is on one node only.
+/// Whether the container mounts a volume, which is local to one node.
 #[must_use]
 pub fn has_volumes(container: &ContainerSpec) -> bool {
     let mut mounts = container.mounts.iter();
     mounts.any(|mount| mount.r#type() == MountType::Volume)
 }
 
-/// How it is, more often while it starts.
-fn is_asked_early(spec: &TaskSpec) -> bool {
+/// Whether the health check has a start interval.
+fn has_start_interval(spec: &TaskSpec) -> bool {
     let container = spec.container.as_ref();
     let health = container.and_then(|container| container.healthcheck.as_ref());
     health.is_some_and(|health| health.start_interval.is_some())
 }
 
-/// Published on every node, or on some addresses only.
-fn is_since_second(port: &PortConfig) -> bool {
+/// Whether the port is published in ingress mode or on a specific address.
+fn port_needs_level_2(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Ingress || !port.address.is_empty()
 }
 
-/// On the nodes of the tasks, at one address.
-fn is_since_third(port: &PortConfig) -> bool {
+/// Whether the port is published in host mode on a specific address.
+fn port_needs_level_3(port: &PortConfig) -> bool {
     port.publish_mode() == PublishMode::Host && !port.address.is_empty()
 }
 
@@ -205,7 +207,7 @@ fn has_ownership(object: &object::Object) -> bool {
     }
 }
 
-/// The level that apply needs for what is in an object.
+/// The level that a manager needs to apply this object.
 fn of_object(object: &Object) -> u32 {
     if object.object.iter().any(has_ownership) {
         return OWNERSHIP;
@@ -215,7 +217,7 @@ fn of_object(object: &Object) -> u32 {
     }
     let publishes = |spec: &ServiceSpec| {
         let ports = spec.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
-        ports.into_iter().any(is_since_second)
+        ports.into_iter().any(port_needs_level_2)
     };
     let second = match &object.object {
         Some(object::Object::Service(service)) => {
@@ -223,7 +225,7 @@ fn of_object(object: &Object) -> u32 {
             let task = spec.and_then(|spec| spec.task.as_ref());
             service.revision > 0
                 || spec.is_some_and(publishes)
-                || task.is_some_and(|t| is_asked_early(t))
+                || task.is_some_and(|t| has_start_interval(t))
         }
         Some(object::Object::Network(network)) => {
             network.spec.as_ref().is_some_and(|spec| spec.ingress)
@@ -243,20 +245,20 @@ fn of_object(object: &Object) -> u32 {
         Some(object::Object::Service(service)) => {
             let specs = service.spec.iter().chain(&service.previous_spec);
             let mut tasks = specs.filter_map(|spec| spec.task.as_ref());
-            tasks.any(|task| is_since_fourth(task))
+            tasks.any(|task| needs_level_4(task))
         }
         Some(object::Object::Task(task)) => {
-            task.spec.as_ref().is_some_and(|spec| is_since_fourth(spec))
+            task.spec.as_ref().is_some_and(|spec| needs_level_4(spec))
         }
         _ => false,
     };
     let fifth = match &object.object {
         Some(object::Object::Service(service)) => {
             let mut specs = service.spec.iter().chain(&service.previous_spec);
-            specs.any(is_service_since_fifth)
+            specs.any(service_needs_level_5)
         }
         Some(object::Object::Task(task)) => {
-            task.run > 0 || task.spec.as_ref().is_some_and(|spec| is_since_fifth(spec))
+            task.run > 0 || task.spec.as_ref().is_some_and(|spec| needs_level_5(spec))
         }
         Some(object::Object::Cluster(cluster)) => {
             let spec = cluster.spec.as_ref();
@@ -292,7 +294,7 @@ pub fn to_apply(transaction: &Transaction) -> u32 {
     levels.max().unwrap_or(1)
 }
 
-// Without wildcards: whoever adds an action says here since when it is known.
+// No wildcard arm, so that each new action must be given a level here.
 fn of_action(action: &StoreAction) -> u32 {
     use store_action::Action;
     match &action.action {

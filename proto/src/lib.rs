@@ -1,4 +1,4 @@
-//! The one object model: generated messages, identifiers, task states, defaults.
+//! The shared object model: generated messages, identifiers, task states and defaults.
 //!
 //! Everything that is stored, replicated, sent or shown is one of these types.
 //! Touches neither network, disk nor clock.
@@ -15,19 +15,19 @@ pub mod jobs;
 mod kinds;
 pub mod level;
 pub mod log_driver;
-pub mod museum;
+pub mod bug_injection;
 pub mod names;
 pub mod network;
 pub mod policy;
 pub mod privileges;
 pub mod replace;
 mod rights;
-mod secrecy;
+mod redaction;
 mod shared;
 pub mod size;
 pub mod task_state;
 pub mod template;
-pub mod timer;
+pub mod cron;
 mod usage;
 pub mod volumes;
 
@@ -49,8 +49,8 @@ pub use id::{
 pub use kinds::KINDS;
 pub use shared::Shared;
 
-// Nothing in these is equal to all but itself, as a float may be. With that known, two `Arc`s of one object are
-// compared without a look at it: of two states, most objects are the same ones.
+// These contain no floats, so equality is reflexive. With `Eq`, comparing two `Arc`s of one object
+// takes only a pointer comparison, and two states share most of their objects.
 impl Eq for v1::Node {}
 impl Eq for v1::Task {}
 impl Eq for v1::Network {}
@@ -64,7 +64,7 @@ mod tests {
     use prost_types::field_descriptor_proto::Type;
 
     #[test]
-    fn what_is_said_to_equal_itself_has_no_floats() {
+    fn messages_that_implement_eq_have_no_floats() {
         let set = FileDescriptorSet::decode(super::FILE_DESCRIPTOR_SET).expect("ours");
         let described = |name: &str| {
             let mut all = set.file.iter().flat_map(|file| {
@@ -80,7 +80,8 @@ mod tests {
             let mut to_see = vec![root.to_owned()];
             let mut found = Vec::new();
             while let Some(name) = to_see.pop() {
-                // Maps and what is nested in a message: neither is a message of ours in a field's type otherwise.
+                // Map entries and other nested types are not found here; their parent's loop covers
+                // them.
                 let Some(message) = described(&name).filter(|_| seen.insert(name.clone())) else {
                     continue;
                 };
@@ -103,7 +104,7 @@ mod tests {
         for root in [".swarm.v1.Node", ".swarm.v1.Task", ".swarm.v1.Network"] {
             assert_eq!(floats(root), Vec::<String>::new());
         }
-        // It would be found.
+        // Positive control: the search does find floats.
         assert_eq!(floats(".swarm.v1.Service").len(), 1);
         assert!(seen.contains(".swarm.v1.ContainerSpec"), "{seen:?}");
     }

@@ -1,23 +1,23 @@
-//! Where containers' output goes: what a log driver and its options mean. Read alike by managers, nodes and clients.
+//! Log drivers and their options, parsed the same way by managers, nodes and clients.
 //!
-//! The node always keeps the output in files, so that `service logs` works with every driver. Some drivers also send it
-//! somewhere else.
+//! The node keeps logs in local files with every driver except `none`, so that `service logs`
+//! works. Some drivers also forward them.
 
 use std::collections::BTreeMap;
 
 use crate::size;
 use crate::v1::LogDriver;
 
-/// All of them. The first one is meant where none is named.
+/// All log drivers. The first is the default.
 pub const DRIVERS: [&str; 6] = ["json-file", "local", "none", "journald", "syslog", "otlp"];
 
-/// Options of the files.
+/// Options for log file rotation.
 const FILE_OPTIONS: &[&str] = &["max-size", "max-file"];
-/// Options of Docker's that change how a driver works and not what it writes: they have no effect.
+/// Docker options that tune a driver without changing its output. Accepted and ignored.
 const NO_EFFECT: &[&str] = &["compress", "max-buffer-size", "mode"];
-/// What Docker writes beside each line. In files it has no effect: here each line has its task.
-const BESIDE: &[&str] = &["env", "env-regex", "labels", "labels-regex", "tag"];
-/// Options of the files where the output also goes somewhere else.
+/// Docker options that add metadata to each line. Ignored for files, where the task is known.
+const METADATA_OPTIONS: &[&str] = &["env", "env-regex", "labels", "labels-regex", "tag"];
+/// Options for the local files of a forwarding driver.
 const CACHE_OPTIONS: &[&str] = &[
     "cache-compress",
     "cache-disabled",
@@ -41,21 +41,21 @@ const FACILITIES: [&str; 24] = [
     "local7",
 ];
 
-/// Where output goes beside its files.
+/// The destination to which logs are forwarded, in addition to the local files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
-    /// Nowhere.
+    /// No forwarding.
     Files,
-    /// To the journal of the node.
+    /// The node's journal.
     Journald,
-    /// To a syslog server, or the one of the node.
+    /// A local or remote syslog server.
     Syslog(Syslog),
-    /// To a collector, in the protocol of OpenTelemetry.
+    /// An OpenTelemetry collector.
     Otlp(Otlp),
 }
 
 impl Destination {
-    /// Whether the node opens a file or socket of its own that the options name.
+    /// Whether the options name a file or socket on the host, which the node would open.
     #[must_use]
     pub fn names_a_file(&self) -> bool {
         let Self::Syslog(syslog) = self else {
@@ -68,7 +68,8 @@ impl Destination {
         }
     }
 
-    /// Whether the node connects to a network address, which it does from its own network namespace.
+    /// Whether the node connects to a network address, which it does from its own network
+    /// namespace.
     #[must_use]
     pub fn is_on_the_network(&self) -> bool {
         match self {
@@ -82,53 +83,53 @@ impl Destination {
     }
 }
 
-/// A syslog server and how it is spoken to.
+/// Settings of the syslog driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Syslog {
-    /// Where it listens.
+    /// The server's address.
     pub address: SyslogAddress,
-    /// 0 to 23.
+    /// Syslog facility, 0 to 23.
     pub facility: u8,
-    /// How a line is written.
+    /// Message format.
     pub format: SyslogFormat,
 }
 
 /// Where a syslog server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyslogAddress {
-    /// At the usual socket of the node.
+    /// The node's default syslog socket.
     Local,
-    /// A socket on the node, of streams or of datagrams.
+    /// Path of a stream or datagram socket on the node.
     Unix(String),
-    /// "host:port"
+    /// UDP to "host:port".
     Udp(String),
-    /// "host:port"
+    /// TCP to "host:port".
     Tcp(String),
-    /// "host:port", and the paths of files on the node.
+    /// TLS over TCP. File paths refer to the node.
     Tls {
         /// "host:port"
         address: String,
-        /// Of authorities that are trusted; none = those that the node trusts.
+        /// Path of the trusted CA certificates; `None` = the node's trust store.
         ca: Option<String>,
-        /// A certificate and its key, to show who sends.
+        /// Paths of the client certificate and its key.
         own: Option<(String, String)>,
     },
 }
 
-/// How a line is written for a syslog server.
+/// The format of syslog messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyslogFormat {
-    /// RFC 3164 without the host's name, as programs write it to their own host.
+    /// RFC 3164 without the hostname, as used for a local socket.
     Local,
     /// RFC 3164
-    Old,
+    Rfc3164,
     /// RFC 5424, with seconds.
-    New,
+    Rfc5424,
     /// RFC 5424, with microseconds.
-    NewMicro,
+    Rfc5424Micro,
 }
 
-/// A collector.
+/// Settings of the OTLP driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Otlp {
     /// "http://collector:4318", without "/v1/logs".
@@ -137,38 +138,38 @@ pub struct Otlp {
     pub headers: BTreeMap<String, String>,
 }
 
-/// Why there is no such driver.
+/// An error in a log driver's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// Nobody knows its name.
+    /// The driver is unknown.
     #[error(
         "log driver {0:?} is not available: use json-file, local, none, journald, syslog or otlp; `swarm service logs` reads all nodes with each of them"
     )]
     Driver(String),
-    /// It has no such option.
+    /// The driver has no such option.
     #[error(
         "unknown log opt {option:?} for {driver} log driver: there {}",
         known(driver)
     )]
     Option {
-        /// Its name.
+        /// Name of the driver.
         driver: String,
-        /// As given.
+        /// The unknown option.
         option: String,
     },
-    /// The option cannot be that.
+    /// The option's value is invalid.
     #[error("invalid value for {option}: {value:?}: must be {must}")]
     Value {
-        /// Its name.
+        /// Name of the option.
         option: String,
-        /// As given.
+        /// The invalid value.
         value: String,
-        /// "a size, as in 10m"
+        /// The expected form, such as "a size, as in 10m".
         must: &'static str,
     },
 }
 
-/// "are max-size and max-file"
+/// Lists a driver's options for an error message, such as "are max-size and max-file".
 fn known(driver: &str) -> String {
     let own: &[&str] = match driver {
         "none" => return "is none".to_owned(),
@@ -191,7 +192,7 @@ fn known(driver: &str) -> String {
 }
 
 impl LogDriver {
-    /// Its name, also where none is given.
+    /// Returns the driver's name, or the default if it is empty.
     #[must_use]
     pub fn driver(&self) -> &str {
         match self.name.as_str() {
@@ -200,17 +201,17 @@ impl LogDriver {
         }
     }
 
-    /// Whether an option that the driver has changes anything.
+    /// Whether a valid option has any effect with this driver.
     #[must_use]
     pub fn has_effect(&self, option: &str) -> bool {
         let is_sent = !matches!(self.driver(), "json-file" | "local" | "none");
-        let is_beside = BESIDE.contains(&option);
+        let is_metadata = METADATA_OPTIONS.contains(&option);
         !NO_EFFECT.contains(&option)
             && !matches!(option, "cache-compress" | "cache-disabled")
-            && (!is_beside || is_sent && (self.driver() != "syslog" || option == "tag"))
+            && (!is_metadata || is_sent && (self.driver() != "syslog" || option == "tag"))
     }
 
-    /// Bytes of each file, and how many files, where it says so. 0 files = nothing is kept.
+    /// Returns the maximum bytes per file and number of files, if set. 0 files = no logs are kept.
     #[must_use]
     pub fn limits(&self) -> (Option<u64>, Option<u32>) {
         let option = |name: &str| {
@@ -226,10 +227,10 @@ impl LogDriver {
         (bytes.and_then(|bytes| u64::try_from(bytes).ok()), files)
     }
 
-    /// Where the output goes beside its files.
+    /// Validates the options and returns the forwarding destination.
     ///
     /// # Errors
-    /// The first thing in it that nobody can do.
+    /// Fails on an unknown driver, or on the first unknown option or invalid value.
     pub fn destination(&self) -> Result<Destination, LogError> {
         let driver = self.driver();
         if !DRIVERS.contains(&driver) {
@@ -271,10 +272,10 @@ impl LogDriver {
                 ("unix" | "unixgram", path) if path.starts_with('/') => {
                     SyslogAddress::Unix(path.to_owned())
                 }
-                ("udp", at) => SyslogAddress::Udp(place(at, 514).ok_or_else(wrong)?),
-                ("tcp", at) => SyslogAddress::Tcp(place(at, 514).ok_or_else(wrong)?),
+                ("udp", at) => SyslogAddress::Udp(host_port(at, 514).ok_or_else(wrong)?),
+                ("tcp", at) => SyslogAddress::Tcp(host_port(at, 514).ok_or_else(wrong)?),
                 ("tcp+tls", at) => SyslogAddress::Tls {
-                    address: place(at, 6514).ok_or_else(wrong)?,
+                    address: host_port(at, 6514).ok_or_else(wrong)?,
                     ca: self.option("syslog-tls-ca-cert").map(str::to_owned),
                     own: match (
                         self.option("syslog-tls-cert"),
@@ -308,9 +309,9 @@ impl LogDriver {
             .ok_or_else(|| self.invalid("syslog-facility", FACILITY))?;
         let format = match self.option("syslog-format") {
             None => SyslogFormat::Local,
-            Some("rfc3164") => SyslogFormat::Old,
-            Some("rfc5424") => SyslogFormat::New,
-            Some("rfc5424micro") => SyslogFormat::NewMicro,
+            Some("rfc3164") => SyslogFormat::Rfc3164,
+            Some("rfc5424") => SyslogFormat::Rfc5424,
+            Some("rfc5424micro") => SyslogFormat::Rfc5424Micro,
             Some(_) => {
                 let must = "rfc3164, rfc5424 or rfc5424micro";
                 return Err(self.invalid("syslog-format", must));
@@ -365,8 +366,8 @@ impl LogDriver {
     }
 }
 
-/// "host:port", with this port if it has none. None if it is no such thing.
-fn place(text: &str, port: u16) -> Option<String> {
+/// Normalises an address to "host:port", with `port` as the default. `None` if it is invalid.
+fn host_port(text: &str, port: u16) -> Option<String> {
     let text = text.trim_end_matches('/');
     let (host, given) = match text.rsplit_once(':') {
         // The colons of an IPv6 address are in brackets.
@@ -386,7 +387,7 @@ fn place(text: &str, port: u16) -> Option<String> {
 fn check(driver: &str, option: &str, value: &str) -> Result<(), LogError> {
     let is_sent = !matches!(driver, "json-file" | "local" | "none");
     let is_known = NO_EFFECT.contains(&option)
-        || BESIDE.contains(&option)
+        || METADATA_OPTIONS.contains(&option)
         || matches!(driver, "json-file" | "local") && FILE_OPTIONS.contains(&option)
         || is_sent && CACHE_OPTIONS.contains(&option)
         || driver == "syslog" && SYSLOG_OPTIONS.contains(&option)
@@ -479,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_driver_cannot_do_is_named() {
+    fn errors_name_invalid_drivers_options_and_values() {
         for (name, option, value, says) in [
             (
                 "fluentd",

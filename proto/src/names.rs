@@ -1,10 +1,10 @@
-//! The names that people see for tasks, derived from what a task says of itself.
+//! Display names of tasks, container name validation, and the paths of secrets and configs.
 //!
-//! Tasks have no name of their own: command line, agents and logs all show the same derived one.
+//! Tasks store no name: the CLI, agents and logs all derive the same one.
 
 use crate::v1::{FileReference, ObjectKind, Task};
 
-/// Whether a task only stands for a person's own container on a network: nothing is started for it.
+/// Whether the task is only a standalone container's network attachment, so that nothing is run.
 #[must_use]
 pub fn is_attachment(task: &Task) -> bool {
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
@@ -33,7 +33,7 @@ pub fn task_name(task: &Task) -> String {
     format!("{}.{}", task_short_name(task), task.id)
 }
 
-/// Where a secret or config is in its container.
+/// Returns the path of a secret or config inside its container.
 #[must_use]
 pub fn file_path(kind: ObjectKind, file: &FileReference) -> String {
     let target = match file.target.as_str() {
@@ -47,7 +47,7 @@ pub fn file_path(kind: ObjectKind, file: &FileReference) -> String {
     }
 }
 
-/// Whether a container may be called so, as with Docker.
+/// Whether `name` is a valid container name by Docker's rules.
 #[must_use]
 pub fn is_container_name(name: &str) -> bool {
     let mut bytes = name.bytes();

@@ -1,4 +1,4 @@
-//! What a network's spec and rows mean, for managers and agents alike.
+//! Interpretation of network specs and table rows, shared by managers and agents.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,33 +13,36 @@ use crate::v1::{
 pub mod option {
     /// Largest packet, in bytes.
     pub const MTU: &str = "com.docker.network.driver.mtu";
-    /// Of an overlay: WireGuard between the nodes.
+    /// For an overlay network: encrypt traffic between nodes with WireGuard.
     pub const ENCRYPTED: &str = "encrypted";
-    /// "nat": the outside sees the node's IPv6 address. "routed": it sees the container's.
+    /// IPv6 egress: "nat" uses the node's address as the source, "routed" the container's.
     pub const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv6";
-    /// Rules of its policy, separated by commas, for Compose files and Docker's clients. The managers make the policy of it.
+    /// Comma-separated policy rules, for Compose files and Docker clients. Managers convert them to
+    /// the network's policy.
     pub const ALLOW: &str = "swarm.allow";
-    /// Of a macvlan network: the link of each node that it is on.
+    /// For a macvlan network: the parent link on each node.
     pub const PARENT: &str = "parent";
-    /// Of a macvlan network: only "bridge".
+    /// For a macvlan network: the mode. Only "bridge" is supported.
     pub const MACVLAN_MODE: &str = "macvlan_mode";
 }
 
-/// Driver option of a service's network: the addresses of its slots from 1 on, separated by spaces. Each family counts
-/// by itself. It is an option so that Docker's clients can give it, and keep it when they update the service.
+/// Driver option of a service's network: space-separated static addresses for slots 1, 2, and so
+/// on, counted per IP family. It is a driver option so that Docker clients can set it and preserve
+/// it in updates.
 pub const SLOT_ADDRESSES: &str = "swarm.addresses";
-/// Label of a node: where others reach its WireGuard, if the node cannot know. "address" or "address:port".
+/// Node label with the node's external WireGuard endpoint, "address" or "address:port", for nodes
+/// that cannot detect it.
 pub const TUNNEL_ENDPOINT: &str = "swarm.tunnel-endpoint";
-/// The least MTU that IPv6 allows (RFC 8200).
+/// The minimum MTU for IPv6 (RFC 8200).
 pub const IPV6_MTU_MIN: u32 = 1280;
-/// IPv6 on the gateway bridge: this prefix, then the IPv4 address. It never leaves a node.
+/// Node-local IPv6 prefix of the gateway bridge. The last 32 bits are the IPv4 address.
 pub const GATEWAY_IPV6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x7761, 0x726d, 0, 0, 0, 0, 0), 96);
 /// The same on the ingress network.
 pub const INGRESS_IPV6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd73, 0x7761, 0x726d, 1, 0, 0, 0, 0), 96);
 
-/// The IPv6 address in a /96 that ends as `addr` does.
+/// Combines a /96 prefix with the last 32 bits of `addr`.
 #[must_use]
 pub fn embed(prefix: Ipv6Net, addr: IpAddr) -> IpNet {
     let end = match addr {
@@ -50,15 +53,15 @@ pub fn embed(prefix: Ipv6Net, addr: IpAddr) -> IpNet {
     Ipv6Net::new_assert(bits.into(), prefix.prefix_len()).into()
 }
 
-/// A node's address inside tunnels, made of its ID: nodes behind NAT may share all their other addresses.
-/// One of 1.0.0.0 to 126.255.255.255; it is used only in namespaces that lead nowhere else.
+/// Derives a node's address inside tunnels from its ID, since nodes behind NAT may share all their
+/// other addresses. It is in 1.0.0.0 to 126.255.255.255 and is used only in isolated namespaces.
 #[must_use]
 pub fn mesh_addr(node_id: &str) -> Ipv4Addr {
     let digest = Sha256::digest(node_id);
     Ipv4Addr::new(1 + digest[0] % 126, digest[1], digest[2], digest[3])
 }
 
-/// UDP port of WireGuard: the one after that of VXLAN.
+/// Returns the WireGuard UDP port: the VXLAN port plus one.
 #[must_use]
 pub fn tunnel_port(data_path_port: u16) -> u16 {
     data_path_port.saturating_add(1)
@@ -70,26 +73,26 @@ pub fn without_prefix(addr: &str) -> &str {
     addr.split_once('/').map_or(addr, |(addr, _)| addr)
 }
 
-/// Whether an address or a subnet is of IPv6.
+/// Whether an address or subnet is IPv6.
 #[must_use]
 pub fn is_ipv6(text: &str) -> bool {
     text.contains(':')
 }
 
-/// How the containers of a network are joined.
+/// The driver of a cluster network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Driver {
-    /// Over all nodes, by VXLAN.
+    /// A VXLAN overlay across all nodes.
     #[default]
     Overlay,
-    /// Within each node.
+    /// A separate bridge on each node.
     Bridge,
-    /// As machines of their own on a link of their node.
+    /// Macvlan interfaces on a link of each node.
     Macvlan,
 }
 
 impl Driver {
-    /// Of this name; an overlay if it is empty.
+    /// Parses a driver name. An empty name means overlay.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         match name {
@@ -108,14 +111,14 @@ impl NetworkSpec {
         Driver::named(&self.driver).unwrap_or_default()
     }
 
-    /// Its packets are encrypted between nodes. As with Docker the option needs no value.
+    /// Whether traffic between nodes is encrypted. As in Docker, the option needs no value.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         let value = self.driver_opts.get(option::ENCRYPTED);
         value.is_some_and(|value| !matches!(value.as_str(), "false" | "0"))
     }
 
-    /// Its containers show their own IPv6 addresses to the outside.
+    /// Whether IPv6 egress keeps the containers' addresses instead of using NAT.
     #[must_use]
     pub fn is_routed(&self) -> bool {
         self.driver_opts
@@ -123,7 +126,8 @@ impl NetworkSpec {
             .is_some_and(|mode| mode == "routed")
     }
 
-    /// The subnet is one of the nodes' surroundings: they may well have routes to it.
+    /// Whether the subnet is part of the nodes' external network, so that they may have routes to
+    /// it.
     #[must_use]
     pub fn shares(&self, subnet: IpNet) -> bool {
         self.kind() == Driver::Macvlan || (self.is_routed() && subnet.addr().is_ipv6())
@@ -131,7 +135,7 @@ impl NetworkSpec {
 }
 
 impl Network {
-    /// Whether this is true of its spec.
+    /// Whether the network has a spec that satisfies the predicate.
     pub fn is(&self, fact: impl FnOnce(&NetworkSpec) -> bool) -> bool {
         self.spec.as_ref().is_some_and(fact)
     }
@@ -145,7 +149,7 @@ impl Network {
             .unwrap_or_default()
     }
 
-    /// Who may talk to whom; `None` = everybody.
+    /// The network's policy; `None` = all connections are allowed.
     #[must_use]
     pub fn policy(&self) -> Option<&NetworkPolicy> {
         self.spec.as_ref()?.policy.as_ref()
@@ -160,7 +164,7 @@ impl Network {
 }
 
 impl NetworkAttachmentConfig {
-    /// Slots that have an address of their own, with each such address. See [`SLOT_ADDRESSES`].
+    /// Returns the static addresses with their slots. See [`SLOT_ADDRESSES`].
     pub fn slot_addresses(&self) -> impl Iterator<Item = (u64, &str)> {
         let all = self
             .driver_opts
@@ -175,7 +179,7 @@ impl NetworkAttachmentConfig {
         of(false).chain(of(true))
     }
 
-    /// The address of one family that a slot has for itself.
+    /// Returns a slot's static address of one IP family.
     #[must_use]
     pub fn slot_address(&self, slot: u64, ipv6: bool) -> Option<&str> {
         let found = self
@@ -184,7 +188,7 @@ impl NetworkAttachmentConfig {
         found.map(|(_, addr)| addr)
     }
 
-    /// Gives the next slot an address of its own.
+    /// Appends a static address for the next slot.
     pub fn add_slot_address(&mut self, addr: &str) {
         let all = self
             .driver_opts
@@ -202,7 +206,7 @@ impl EndpointEntry {
             .filter_map(|addr| without_prefix(addr).parse().ok())
     }
 
-    /// It is a node's place on the ingress network, not a task's.
+    /// Whether the row is a node's attachment to the ingress network rather than a task's.
     #[must_use]
     pub fn is_node(&self) -> bool {
         self.task_id == self.node_id

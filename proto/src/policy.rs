@@ -1,6 +1,7 @@
-//! Rules that say who may open connections to whom on a network: `FROM->TO[:PORT[-PORT][/udp]]`.
+//! Network policy rules, which allow connections: `FROM->TO[:PORT[-PORT][/udp]]`.
 //!
-//! FROM and TO are names of services, `container/NAME` for a person's own container, or `*`. A rule also lets FROM ping TO.
+//! FROM and TO are service names, `container/NAME` for a standalone container, or `*`. A rule also
+//! lets FROM ping TO.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -9,9 +10,10 @@ use std::str::FromStr;
 use crate::names::is_container_name;
 use crate::v1::{NetworkPolicy, PortProtocol};
 
-/// Stands for everybody on the network.
-const ANYBODY: &str = "*";
-/// Before the name of a person's own container. Any node chooses such names, so they must not pass for a service's.
+/// Wildcard that matches every service and container.
+const WILDCARD: &str = "*";
+/// Prefix for standalone containers. Any node can choose their names, so they must not match a
+/// service's name.
 pub const CONTAINER: &str = "container/";
 
 /// One rule.
@@ -24,23 +26,23 @@ pub struct Rule {
 }
 
 fn fits(pattern: &str, name: &str) -> bool {
-    pattern == ANYBODY || pattern.eq_ignore_ascii_case(name)
+    pattern == WILDCARD || pattern.eq_ignore_ascii_case(name)
 }
 
 impl Rule {
-    /// It lets this one call.
+    /// Whether the rule's source matches `name`.
     #[must_use]
     pub fn is_from(&self, name: &str) -> bool {
         fits(&self.from, name)
     }
 
-    /// It lets this one be called.
+    /// Whether the rule's destination matches `name`.
     #[must_use]
     pub fn is_to(&self, name: &str) -> bool {
         fits(&self.to, name)
     }
 
-    /// It opens this TCP port.
+    /// Whether the rule allows this TCP port.
     #[must_use]
     pub fn opens(&self, port: u16) -> bool {
         self.ports
@@ -51,7 +53,7 @@ impl Rule {
     /// The services that it names.
     pub fn services(&self) -> impl Iterator<Item = &str> {
         let names = [self.from.as_str(), self.to.as_str()].into_iter();
-        names.filter(|name| *name != ANYBODY && !name.starts_with(CONTAINER))
+        names.filter(|name| *name != WILDCARD && !name.starts_with(CONTAINER))
     }
 }
 
@@ -72,7 +74,7 @@ impl FromStr for Rule {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let sides = text.split_once("->").or_else(|| text.split_once('→'));
         let (from, rest) =
-            sides.ok_or("write it as 'web->db:5432', in quotes: a shell takes > for itself")?;
+            sides.ok_or("write it as 'web->db:5432', in quotes: the shell treats > as a redirection")?;
         let (to, ports) = match rest.trim().split_once(':') {
             Some((to, text)) => (
                 to,
@@ -87,7 +89,7 @@ impl FromStr for Rule {
             let bare = text.strip_prefix(CONTAINER).unwrap_or(text);
             let is_letter =
                 bare.len() == 1 && bare.bytes().all(|byte| byte.is_ascii_alphanumeric());
-            let good = text == ANYBODY || is_letter || is_container_name(bare);
+            let good = text == WILDCARD || is_letter || is_container_name(bare);
             good.then(|| text.to_owned())
                 .ok_or("each side is a service's name, container/NAME or *")
         };
@@ -117,7 +119,7 @@ impl fmt::Display for Rule {
 }
 
 impl NetworkPolicy {
-    /// Its rules. One that cannot be read allows nothing.
+    /// Returns the parsed rules. An invalid rule is skipped and so allows nothing.
     pub fn rules(&self) -> impl Iterator<Item = Rule> {
         self.allow.iter().filter_map(|text| text.parse().ok())
     }

@@ -1,4 +1,4 @@
-//! What a task's spec asks of its node beyond an ordinary container. Pure; managers and agents read it alike.
+//! The host privileges that a task's spec requests. Pure; shared by managers and agents.
 
 use crate::v1::{Cluster, HostDevice, HostOptions, LogDriver, MountType, ServiceSpec, TaskSpec};
 
@@ -19,7 +19,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
         options.privileged,
         !options.device_cgroup_rules.is_empty() || devices.clone().any(|device| !device.has_name()),
         devices.any(HostDevice::has_name),
-        // These only take something away, or nothing.
+        // The listed options only drop privileges or change nothing.
         (options.security_options.iter()).any(|option| {
             let option = option.replacen(':', "=", 1);
             let harmless = [
@@ -47,7 +47,7 @@ pub fn needed(options: &HostOptions) -> Vec<&'static str> {
 /// Checks that the cluster allows all that `new` needs and `old` did not.
 ///
 /// # Errors
-/// Names the first privilege that it does not allow.
+/// Fails with a message that names the first privilege that is not allowed.
 pub fn check_allowed(
     cluster: Option<&Cluster>,
     old: Option<&ServiceSpec>,
@@ -73,7 +73,7 @@ pub fn check_allowed(
 
 /// Returns the first setting by which the task's program could become root of its node.
 #[must_use]
-pub fn over_node(task: &TaskSpec) -> Option<&'static str> {
+pub fn host_privilege(task: &TaskSpec) -> Option<&'static str> {
     if let Some(host) = &task.host {
         let network = (!host.network_mode.is_empty()).then_some("the host's network");
         if let Some(privilege) = needed(host).first().copied().or(network) {

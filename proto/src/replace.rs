@@ -1,12 +1,12 @@
-//! Which changes of a service's spec need new containers.
+//! Decides which changes to a service's spec require new containers.
 //!
-//! What the cluster can change without touching a container does not count: restart policy, registry credentials, names,
-//! labels, ports that every node publishes, and constraints (a task that violates them is moved by the enforcer).
-//! Apply goes by this too: a change here needs a new feature level.
+//! These changes do not: restart policy, registry credentials, names, labels, ingress ports and
+//! constraints (the enforcer moves a task that violates them). Apply also uses these functions, so
+//! changing them needs a new feature level.
 
 use crate::v1::{ContainerSpec, PortConfig, PublishMode, TaskSpec};
 
-/// A task of the old spec does for the new one.
+/// Whether a task created from `old` also satisfies `new`.
 #[must_use]
 pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
     let container = |spec: &TaskSpec| {
@@ -32,7 +32,7 @@ pub fn same_container(old: &TaskSpec, new: &TaskSpec) -> bool {
         && container(old) == container(new)
 }
 
-/// Ports that a container has on its node are fixed when it starts.
+/// Whether the host-mode ports are equal. They are fixed when a container starts.
 #[must_use]
 pub fn same_host_ports(old: &[PortConfig], new: &[PortConfig]) -> bool {
     fn host(ports: &[PortConfig]) -> Vec<(i32, u32, u32, &str)> {

@@ -1,4 +1,4 @@
-//! What a person may do.
+//! User roles and label-based access limits.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::fmt;
 use crate::v1::{Network, PersonRole, Rights};
 
 impl PersonRole {
-    /// As people write it.
+    /// The lowercase name, such as "deploy".
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -18,13 +18,13 @@ impl PersonRole {
 }
 
 impl Rights {
-    /// Whether they include all that `role` may. A role that this build does not know includes nothing.
+    /// Whether these rights include all permissions of `role`. An unknown role includes none.
     #[must_use]
     pub fn include(&self, role: PersonRole) -> bool {
         (0..=role as i32).contains(&self.role)
     }
 
-    /// Whether they are for objects with certain labels only.
+    /// Whether these rights are limited to objects with certain labels.
     #[must_use]
     pub fn are_limited(&self) -> bool {
         !self.labels.is_empty()
@@ -36,7 +36,7 @@ impl Rights {
         covers(&self.labels, labels)
     }
 
-    /// Whether the network is within the limits. The ingress network is everybody's.
+    /// Whether the network is within the limits. The ingress network is visible to all users.
     #[must_use]
     pub fn see_network(&self, network: &Network) -> bool {
         !self.are_limited()

@@ -1,4 +1,4 @@
-//! A message that many objects hold, in memory once.
+//! Copy-on-write sharing of a protobuf message between objects.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -8,14 +8,14 @@ use prost::bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType};
 use prost::{DecodeError, Message};
 
-/// A message that all its clones share until one of them is changed, which then has its own.
+/// A reference-counted, copy-on-write message.
 ///
-/// On the wire it is the message itself. What was decoded is shared with nothing yet: see [`Shared::share`].
+/// Encoded like the plain message. A decoded value is not shared yet: see [`Shared::share`].
 #[derive(Default)]
 pub struct Shared<M>(Arc<M>);
 
 impl<M> Shared<M> {
-    /// Whether both are one in memory, and so equal without a look at them.
+    /// Whether both point to the same allocation.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -23,7 +23,7 @@ impl<M> Shared<M> {
 }
 
 impl<M: PartialEq> Shared<M> {
-    /// Makes `mine` one with `theirs` where both are equal. Returns whether they are.
+    /// Makes `mine` share the allocation of `theirs` if they are equal. Returns whether they are.
     pub fn share(mine: &mut Option<Self>, theirs: Option<&Self>) -> bool {
         let equal = mine.as_ref() == theirs;
         if equal {
@@ -59,7 +59,7 @@ impl<M: Clone> DerefMut for Shared<M> {
     }
 }
 
-// Only messages that equal themselves are shared (see the test of `Eq` in lib.rs).
+// The pointer shortcut needs reflexive equality (see the test of `Eq` in lib.rs).
 impl<M: PartialEq> PartialEq for Shared<M> {
     fn eq(&self, other: &Self) -> bool {
         self.is(other) || self.0 == other.0
@@ -135,7 +135,7 @@ mod tests {
         let plain = spec("web:1").encode_to_vec();
         assert!(bytes.windows(plain.len()).any(|part| part == plain));
         assert_eq!(Task::decode(&*bytes).expect("ours"), task);
-        // Again for the same field: merged, as it is in a plain message.
+        // A repeated occurrence of the field is merged, as for a plain message.
         let twice = [&*bytes, &*bytes].concat();
         assert_eq!(Task::decode(&*twice).expect("ours"), task);
     }

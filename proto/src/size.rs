@@ -1,6 +1,6 @@
-//! Sizes as people write them: "64m", "1.5GiB".
+//! Parses and formats human-readable sizes: "64m", "1.5GiB".
 
-/// Bytes. Units are powers of 1024, as Docker has them.
+/// Parses a size into bytes. Units are powers of 1024, as in Docker.
 #[must_use]
 pub fn parse(text: &str) -> Option<i64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
@@ -21,7 +21,7 @@ pub fn parse(text: &str) -> Option<i64> {
     (bytes <= 9e18).then_some(bytes as i64)
 }
 
-/// "512MiB", "1.5GiB"
+/// Formats bytes, such as "512MiB" or "1.5GiB".
 #[must_use]
 pub fn show(bytes: i64) -> String {
     #[allow(clippy::cast_precision_loss)] // three digits are shown

@@ -1,4 +1,4 @@
-//! The order of task states, and who may enter which.
+//! The order of task states, and the component that may set each.
 //!
 //! One table: a test checks that no transition goes backwards and that every
 //! state has exactly one owner.
@@ -37,20 +37,19 @@ pub const WRITERS: [(TaskState, Writer); 13] = [
     (TaskState::Orphaned, Writer::Reaper),
 ];
 
-/// Whether a task may go from one observed state to the other: only upwards,
-/// and out of a terminal state only to ORPHANED… never: a terminal state is final.
+/// Whether a transition is allowed. States only advance, and terminal states are final.
 #[must_use]
 pub fn may_advance(from: TaskState, to: TaskState) -> bool {
     (to as i32) > (from as i32) && !is_terminal(from) && to != TaskState::Remove
 }
 
-/// The task has ended: nothing of it runs, its addresses are free.
+/// Whether the task has ended, so that nothing of it runs and its addresses are free.
 #[must_use]
 pub fn is_terminal(state: TaskState) -> bool {
     (state as i32) > (TaskState::Running as i32)
 }
 
-/// The name that people see: "running".
+/// Returns the display name, such as "running".
 #[must_use]
 pub fn name(state: TaskState) -> &'static str {
     match state {

@@ -1,8 +1,9 @@
-//! Placeholders in a service's environment, hostname and mounts, and in its secrets and configs: `{{.Task.Slot}}`.
+//! Templates such as `{{.Task.Slot}}` in a service's environment, hostname, mounts, secrets and
+//! configs.
 //!
-//! The managers check them when a service is created, and the node fills them in for each of its
-//! tasks; those in files, the managers themselves. They are those of Docker Swarm, in the notation of Go's templates: a field, a quoted text,
-//! or `index .Service.Labels "key"`.
+//! Managers validate templates when a service is created. The node expands those in the spec for
+//! each task; managers expand those in secrets and configs. The placeholders are Docker Swarm's, in
+//! Go template syntax: a field, a string literal, or `index .Service.Labels "key"`.
 //!
 //! Every expansion has a byte budget, and is measured before anything is allocated.
 
@@ -13,37 +14,37 @@ use crate::defaults::MESSAGE_MAX;
 use crate::names::task_name;
 use crate::v1::{Annotations, ContainerSpec, NodeDescription, Task};
 
-/// Bytes that the templated texts of one spec expand to, together. Linux passes no larger environment by default.
+/// Maximum total bytes that a spec's templates expand to: Linux's default limit for an environment.
 pub const SPEC_MAX: usize = 2 << 20;
-/// Bytes that one templated secret or config expands to: it is sent in one message.
+/// Maximum bytes that a templated secret or config expands to; it must fit into one message.
 pub const FILE_MAX: usize = MESSAGE_MAX - 64;
-/// Bytes of the templated secrets and configs of one task, together.
+/// Maximum total bytes of a task's templated secrets and configs.
 pub const TASK_TEMPLATES_MAX: usize = 8 << 20;
-/// Bytes of all secrets and configs of one task, templated or not.
+/// Maximum total bytes of all of a task's secrets and configs, templated or not.
 pub const TASK_FILES_MAX: usize = 32 << 20;
-/// Characters of the user's text that an error quotes.
+/// Maximum characters of the user's text that an error quotes.
 const EXCERPT_MAX: usize = 100;
 /// How errors name an entry of the environment.
 const VARIABLE: &str = "environment variable";
 
-/// What can be asked for, for people who asked for something else.
+/// The valid placeholders, for error messages.
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels, .Node.ID, .Node.Hostname, \
                      .Node.Platform, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name and .Task.Slot";
 
-/// And in secrets and configs also this.
+/// The additional placeholders of secrets and configs.
 const KNOWN_IN_FILES: &str = ", env \"NAME\", secret \"TARGET\" and config \"TARGET\"";
 
-/// Finds what `env "NAME"`, `secret "TARGET"` and `config "TARGET"` stand for, given both words.
+/// Looks up `env "NAME"`, `secret "TARGET"` or `config "TARGET"`, given the function and argument.
 type Find<'f, 'v> = &'f dyn Fn(&str, &str) -> Option<&'v [u8]>;
 
-/// What the placeholders are filled in from.
+/// The source of placeholder values.
 #[derive(Clone, Copy, Debug)]
 pub struct Placeholders<'a> {
     /// The task.
     pub task: &'a Task,
     /// ID of its node.
     pub node_id: &'a str,
-    /// What that node says of itself.
+    /// The description of that node.
     pub node: &'a NodeDescription,
 }
 
@@ -55,7 +56,7 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// For a service with this name and these labels.
+    /// Creates a sample for a service with this name and these labels.
     #[must_use]
     pub fn of(service: &Annotations) -> Self {
         Self {
@@ -86,16 +87,17 @@ impl Sample {
 /// Fills in all placeholders of a container's spec.
 ///
 /// # Errors
-/// The first text with an unknown placeholder, or at which the spec exceeds [`SPEC_MAX`].
+/// Fails on the first unknown placeholder, or if the expansion exceeds [`SPEC_MAX`].
 pub fn expand(spec: &mut ContainerSpec, from: Placeholders<'_>) -> Result<(), String> {
     expand_except_env(spec, from)?;
     expand_env(&mut spec.env, from)
 }
 
-/// Like [`expand`], but only measures the environment. Returns the expanded size of the variables with placeholders.
+/// Like [`expand`], but only measures the environment. Returns the expanded size of the variables
+/// with placeholders.
 ///
 /// # Errors
-/// As [`expand`].
+/// Fails like [`expand`].
 pub fn expand_except_env(
     spec: &mut ContainerSpec,
     from: Placeholders<'_>,
@@ -119,7 +121,7 @@ pub fn expand_except_env(
 /// Fills in the placeholders that [`expand_except_env`] leaves.
 ///
 /// # Errors
-/// As [`expand`].
+/// Fails like [`expand`].
 pub fn expand_env(env: &mut [String], from: Placeholders<'_>) -> Result<(), String> {
     let mut texts = SpecTexts {
         from,
@@ -168,10 +170,11 @@ impl SpecTexts<'_> {
     }
 }
 
-/// Fills in the placeholders of a secret or config. `find` gets "env", "secret" or "config", and a name.
+/// Fills in the placeholders of a secret or config. `find` gets "env", "secret" or "config", and a
+/// name.
 ///
 /// # Errors
-/// The first placeholder that is unknown or has no value, or the result exceeds [`FILE_MAX`].
+/// Fails if a placeholder is unknown or has no value, or if the result exceeds [`FILE_MAX`].
 pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<String, String> {
     let find = Some(find);
     let template = Template { text, from, find };
@@ -181,16 +184,16 @@ pub fn fill(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<St
 /// Returns the length of what [`fill`] would return, without building it.
 ///
 /// # Errors
-/// As [`fill`].
+/// Fails like [`fill`].
 pub fn measure(text: &str, from: Placeholders<'_>, find: Find<'_, '_>) -> Result<usize, String> {
     let find = Some(find);
     Template { text, from, find }.measure(FILE_MAX)
 }
 
-/// Whether the placeholders of a secret or config are such that can be filled in.
+/// Validates the placeholders of a secret or config.
 ///
 /// # Errors
-/// A sentence that names the first one that cannot.
+/// Fails with a message that names the first invalid placeholder.
 pub fn check(text: &str) -> Result<(), String> {
     let sample = Sample::of(&Annotations::default());
     measure(text, sample.placeholders(), &|_, _| Some(&[][..])).map(drop)
@@ -243,7 +246,7 @@ impl Template<'_, '_> {
         while let Some((before, action)) = rest.split_once("{{") {
             let (action, after) =
                 split_action(action).ok_or("a placeholder that begins with {{ has no }}")?;
-            // "{{- x -}}" also takes the space around it.
+            // "{{- x -}}" trims the surrounding whitespace.
             let trimmed = action.strip_prefix("- ");
             out(match trimmed {
                 Some(_) => before.trim_end(),
@@ -327,7 +330,7 @@ impl Template<'_, '_> {
             ".Node.Platform.OS" => out(os),
             ".Task.ID" => out(&task.id),
             ".Task.Name" => out(&task_name(task)),
-            // A global service has one task on each node, and numbers none.
+            // A global service's tasks have no slot number; use the node ID.
             ".Task.Slot" if task.slot == 0 => out(node_id),
             ".Task.Slot" => out(&task.slot.to_string()),
             _ => Err(unknown()),
@@ -362,7 +365,8 @@ fn split_action(text: &str) -> Option<(&str, &str)> {
     None
 }
 
-/// Returns the value of a Go string literal, in double quotes or backticks. It is never longer than `text`.
+/// Returns the value of a Go string literal, in double quotes or backticks. It is never longer than
+/// `text`.
 fn quoted(text: &str) -> Option<Cow<'_, str>> {
     if let Some(raw) = text.strip_prefix('`') {
         let raw = raw.strip_suffix('`').filter(|raw| !raw.contains('`'))?;
@@ -385,7 +389,8 @@ fn quoted(text: &str) -> Option<Cow<'_, str>> {
     Some(Cow::Owned(value))
 }
 
-/// Decodes the Go escape sequence that follows a backslash. Refuses byte escapes above 127: the result must be UTF-8.
+/// Decodes the Go escape sequence that follows a backslash. Refuses byte escapes above 127: the
+/// result must be UTF-8.
 fn unescape(chars: &mut Chars<'_>) -> Option<char> {
     match chars.next()? {
         'a' => Some('\x07'),

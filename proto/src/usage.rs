@@ -1,4 +1,4 @@
-//! Sums of what containers use, and what a service's spec says about load and silence.
+//! Resource usage totals, and accessors for a service's autoscaling and `--on-silence` settings.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::v1::{
 };
 
 impl Usage {
-    /// Processors, memory, requests.
+    /// Returns CPU, memory and request rate.
     #[must_use]
     pub fn parts(self) -> [u64; 3] {
         [self.nano_cpus, self.memory_bytes, self.requests]
@@ -17,7 +17,7 @@ impl Usage {
 }
 
 impl ServiceUsage {
-    /// Counts further containers. Nodes report these numbers, so they may be any.
+    /// Adds the usage of further containers. Saturates, because nodes may report any values.
     pub fn include(&mut self, other: &Self) {
         self.containers = self.containers.saturating_add(other.containers);
         let (sum, more) = (
@@ -29,7 +29,7 @@ impl ServiceUsage {
         sum.requests = sum.requests.saturating_add(more.requests);
     }
 
-    /// What one of the containers uses.
+    /// Returns the mean usage per container.
     #[must_use]
     pub fn mean(&self) -> Usage {
         let parts = self.sum.unwrap_or_default().parts();
@@ -54,13 +54,13 @@ impl ServiceSpec {
         }
     }
 
-    /// How the number of its replicas follows its load, if it does.
+    /// Returns the autoscaling settings, if any.
     #[must_use]
     pub fn autoscale(&self) -> Option<Autoscale> {
         self.replicated()?.autoscale
     }
 
-    /// Makes it a service with so many replicas, or the nearest number in the range of `autoscale`.
+    /// Sets replicated mode with this many replicas, clamped to the range of `autoscale`.
     pub fn replicate(&mut self, replicas: u64, autoscale: Option<Autoscale>) {
         let replicas =
             Some(autoscale.map_or(replicas, |range| replicas.min(range.max).max(range.min)));
@@ -72,7 +72,7 @@ impl ServiceSpec {
 }
 
 impl SilencePolicy {
-    /// For how long nothing is done.
+    /// Returns the delay before the action is taken.
     #[must_use]
     pub fn delay(&self) -> Duration {
         self.after
@@ -82,7 +82,7 @@ impl SilencePolicy {
 }
 
 impl TaskSpec {
-    /// After so long without a manager its node stops it.
+    /// Returns the time without a manager after which the node stops the task, if it does.
     #[must_use]
     pub fn stops_after(&self) -> Option<Duration> {
         self.silence

@@ -1,7 +1,7 @@
-//! Volume ownership: who owns a volume, and which deployers may mount it. Pure.
+//! Volume ownership, and which deployers may mount a volume. Pure.
 //!
-//! A node records the owners with each volume. Managers attach a [`VolumeClaim`] to each volume that a deployer's service
-//! mounts, and the task's node checks the claim against the volume.
+//! A node records the owners with each volume. Managers attach a [`VolumeClaim`] to each volume
+//! that a deployer's service mounts, and the task's node checks the claim against the volume.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::v1::{
     VolumeOwnership,
 };
 
-/// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in the task's status, where
-/// managers of every feature level store it.
+/// Reason code of a running task whose image has a `VOLUME` without a mount. Agents report it in
+/// the task's status, where managers of every feature level store it.
 pub const UNMOUNTED_VOLUME: &str = "unmounted-volume";
 
 /// Returns the sources of the spec's named volumes, with their templates.
@@ -41,7 +41,7 @@ pub fn assign_command(volume: &str, limits: &BTreeMap<String, String>) -> String
 }
 
 impl Service {
-    /// Returns the claims that a task of the present spec carries.
+    /// Returns the claims that a task of the current spec carries.
     #[must_use]
     pub fn task_claims(&self) -> Vec<VolumeClaim> {
         let is_mounted = |claim: &&VolumeClaim| {
@@ -67,7 +67,7 @@ impl VolumeOwnership {
     /// Checks a deployer against a [`Volume::restriction`].
     ///
     /// # Errors
-    /// Why the deployer may not mount the volume, to follow its name.
+    /// Returns the reason for the denial, worded to follow the volume's name.
     pub fn check(&self, limits: &BTreeMap<String, String>) -> Result<(), &'static str> {
         match self.access() {
             VolumeAccess::Assigned if self.has_owner_within(limits) => Ok(()),
@@ -80,7 +80,7 @@ impl VolumeOwnership {
 }
 
 impl Volume {
-    /// Returns who may mount it, if it is reserved for admins or was assigned by one.
+    /// Returns the volume's access restriction, if it is reserved for admins or assigned by one.
     #[must_use]
     pub fn restriction(&self) -> Option<VolumeOwnership> {
         match &self.ownership {
@@ -91,10 +91,11 @@ impl Volume {
         }
     }
 
-    /// Checks the claim of a task of this service. `standalone`: a standalone container mounts the volume.
+    /// Checks the claim of a task of this service. `standalone`: a standalone container mounts the
+    /// volume.
     ///
     /// # Errors
-    /// Why the task may not mount the volume, to follow its name.
+    /// Returns the reason for the denial, worded to follow the volume's name.
     pub fn check_claim(
         &self,
         claim: &VolumeClaim,
@@ -123,14 +124,15 @@ impl Volume {
 
     /// Returns its ownership once these tasks mount it.
     ///
-    /// The first services to mount a volume own it. It is reserved for admins if they are all privileged, or when an owner
-    /// becomes privileged. Another privileged service, such as a backup job, takes nothing from the owners.
+    /// The first services to mount a volume own it. It is reserved for admins if they are all
+    /// privileged, or when an owner becomes privileged. Another privileged service, such as a
+    /// backup job, takes nothing from the owners.
     #[must_use]
     pub fn ownership_with(&self, tasks: &[&Task]) -> Option<VolumeOwnership> {
         let (privileged, plain): (Vec<&Task>, Vec<&Task>) = (tasks.iter()).partition(|task| {
             task.spec
                 .as_deref()
-                .and_then(privileges::over_node)
+                .and_then(privileges::host_privilege)
                 .is_some()
         });
         let Some(known) = &self.ownership else {
@@ -205,7 +207,7 @@ mod tests {
         volume
     }
 
-    /// Who may mount it: an unlimited deployer, shop, shop with an inherited claim, and blog.
+    /// Checks access for an unlimited deployer, shop, shop with an inherited claim, and blog.
     fn permitted(volume: &Volume) -> [bool; 4] {
         [
             ("", false),

@@ -1,4 +1,4 @@
-//! A whole agent against a manager in this process; containers and kernel are the fakes.
+//! Tests of a whole agent against an in-process manager, with a fake runtime and data plane.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -24,9 +24,9 @@ use crate::runtime::fake::{FakeRuntime, Fuse};
 
 const NODE: &str = "node1";
 
-/// What the manager heard.
+/// The messages that the manager has received.
 #[derive(Clone, Debug, Default)]
-struct Heard {
+struct Received {
     registered: u32,
     heartbeats: u32,
     goodbyes: u32,
@@ -35,7 +35,7 @@ struct Heard {
     statuses: BTreeMap<String, Vec<TaskStatus>>,
 }
 
-impl Heard {
+impl Received {
     fn last(&self, task: &str) -> Option<&TaskStatus> {
         self.statuses.get(task)?.last()
     }
@@ -48,7 +48,7 @@ impl Heard {
 #[derive(Default)]
 struct Manager {
     addr: Mutex<String>,
-    heard: watch::Sender<Heard>,
+    received: watch::Sender<Received>,
     /// Sent to each new session.
     first: Mutex<Option<Assignments>>,
     session: Mutex<Option<mpsc::Sender<Result<ManagerMessage, Status>>>>,
@@ -64,11 +64,11 @@ impl Manager {
         session.send(Ok(message)).await.unwrap();
     }
 
-    async fn heard(&self, fact: impl FnMut(&Heard) -> bool) -> Heard {
-        let mut heard = self.heard.subscribe();
-        tokio::time::timeout(Duration::from_secs(20), heard.wait_for(fact))
+    async fn received(&self, fact: impl FnMut(&Received) -> bool) -> Received {
+        let mut received = self.received.subscribe();
+        tokio::time::timeout(Duration::from_secs(20), received.wait_for(fact))
             .await
-            .unwrap_or_else(|_| panic!("heard only {:?}", self.heard.borrow()))
+            .unwrap_or_else(|_| panic!("received only {:?}", self.received.borrow()))
             .unwrap()
             .clone()
     }
@@ -79,14 +79,14 @@ impl Manager {
 
     async fn take(&self, message: AgentMessage) {
         let mut reply = None;
-        self.heard
-            .send_modify(|heard| match message.message.clone() {
-                Some(ToManager::Heartbeat(_)) => heard.heartbeats += 1,
-                Some(ToManager::Goodbye(_)) => heard.goodbyes += 1,
-                Some(ToManager::Ack(ack)) => heard.acks.push(ack.revision),
+        self.received
+            .send_modify(|received| match message.message.clone() {
+                Some(ToManager::Heartbeat(_)) => received.heartbeats += 1,
+                Some(ToManager::Goodbye(_)) => received.goodbyes += 1,
+                Some(ToManager::Ack(ack)) => received.acks.push(ack.revision),
                 Some(ToManager::Status(report)) if !*self.deaf.lock() => {
                     for update in report.updates {
-                        let statuses = heard.statuses.entry(update.task_id).or_default();
+                        let statuses = received.statuses.entry(update.task_id).or_default();
                         statuses.extend(update.status);
                     }
                     reply = Some(StatusAck {
@@ -141,7 +141,7 @@ impl Dispatcher for Service {
         if let Some(first) = first {
             manager.send(FromManager::Assignments(first)).await;
         }
-        manager.heard.send_modify(|heard| heard.registered += 1);
+        manager.received.send_modify(|received| received.registered += 1);
         let weak = Arc::downgrade(&manager);
         tokio::spawn(async move {
             while let Some(Ok(message)) = inbox.next().await {
@@ -149,7 +149,7 @@ impl Dispatcher for Service {
                     manager.take(message).await;
                 }
             }
-            // The agent has closed its half: so do we.
+            // The agent has closed its half of the stream, so close ours.
             if let Some(manager) = weak.upgrade() {
                 manager.session.lock().take();
             }
@@ -302,7 +302,7 @@ fn one(id: &str, slot: u64) -> Change {
 
 fn shut(id: &str, slot: u64) -> Change {
     let mut task = task(id, slot, TaskState::Shutdown);
-    // As soon as its end is known: nothing here balances.
+    // Withdrawn immediately: these tests have no load balancing.
     task.withdrawn = true;
     Change::Task(task)
 }
@@ -312,14 +312,14 @@ async fn an_assigned_task_runs_and_its_revision_is_acknowledged() {
     let rig = Rig::new().await;
     rig.manager.offer(7, vec![network(), row("a"), one("a", 1)]);
     let agent = rig.agent().await;
-    let heard = rig
+    let received = rig
         .manager
-        .heard(|h| h.is("a", TaskState::Running) && h.acks == [7])
+        .received(|h| h.is("a", TaskState::Running) && h.acks == [7])
         .await;
-    let running = heard.last("a").unwrap();
+    let running = received.last("a").unwrap();
     assert!(running.healthy);
     assert_eq!(running.container.as_ref().unwrap().pid, 42);
-    rig.manager.heard(|h| h.heartbeats > 2).await;
+    rig.manager.received(|h| h.heartbeats > 2).await;
     let kernel = rig.dataplane.state();
     assert_eq!(kernel.underlay.unwrap().1, 4790);
     assert_eq!(kernel.networks["net"].endpoints.len(), 1);
@@ -345,7 +345,7 @@ async fn only_the_container_gets_the_expanded_environment() {
     rig.manager
         .offer(1, vec![network(), Change::Task(templated)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     let created = rig.runtime.state().containers["a"].config.spec.env.clone();
     assert_eq!(created, ["A=web", "B=plain"]);
     let view = agent.find_task("a").unwrap();
@@ -357,16 +357,16 @@ async fn only_the_container_gets_the_expanded_environment() {
 }
 
 #[tokio::test]
-async fn a_removed_task_leaves_nothing_and_takes_its_network_along() {
+async fn removing_the_last_task_removes_its_container_and_network() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     assert_eq!(agent.held_networks().await.len(), 1);
     let stop = set(AssignmentsType::Incremental, 1, 2, vec![shut("a", 1)]);
     rig.manager.send(FromManager::Assignments(stop)).await;
-    rig.manager.heard(|h| h.is("a", TaskState::Shutdown)).await;
-    // The address is free when the managers are told.
+    rig.manager.received(|h| h.is("a", TaskState::Shutdown)).await;
+    // The address is already free when the managers get the terminal status.
     assert!(rig.dataplane.state().sandboxes.is_empty());
     // The log is kept until the task is gone.
     assert!(agent.logs("web.1", LogOptions::default()).await.is_ok());
@@ -379,14 +379,14 @@ async fn a_removed_task_leaves_nothing_and_takes_its_network_along() {
     rig.runtime.wait_for(|s| s.containers.is_empty()).await;
     rig.dataplane.wait_for(|s| s.networks.is_empty()).await;
     rig.runtime.wait_for(|s| s.images.is_empty()).await;
-    rig.manager.heard(|h| h.acks.last() == Some(&3)).await;
+    rig.manager.received(|h| h.acks.last() == Some(&3)).await;
     assert!(agent.held_networks().await.is_empty());
     assert!(agent.tasks().is_empty());
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_task_that_waits_for_its_network_holds_up_no_collection_of_images() {
+async fn a_task_waiting_for_its_network_does_not_block_image_collection() {
     let rig = Rig::new().await;
     let mut waiting = task("w", 2, TaskState::Running);
     waiting.networks[0].network_id = "late".to_owned();
@@ -396,23 +396,23 @@ async fn a_task_that_waits_for_its_network_holds_up_no_collection_of_images() {
     let tasks = vec![network(), one("a", 1), Change::Task(waiting)];
     rig.manager.offer(1, tasks);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     rig.runtime.wait_for(|s| s.images.len() == 2).await;
     let gone = vec![Change::RemoveTask("a".to_owned())];
     let gone = set(AssignmentsType::Incremental, 1, 2, gone);
     rig.manager.send(FromManager::Assignments(gone)).await;
     rig.runtime.wait_for(|s| s.images.len() == 1).await;
-    // What the waiting task will need stays.
+    // The waiting task's image is not collected.
     assert!(rig.runtime.state().images.contains("needed"));
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_task_is_found_by_what_people_type() {
+async fn a_task_is_found_by_id_name_or_service() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     for name in ["web", "web.1", "web.1.a", "a"] {
         assert_eq!(agent.find_task(name).unwrap().task.id, "a", "{name}");
     }
@@ -420,16 +420,16 @@ async fn a_task_is_found_by_what_people_type() {
     let more = set(AssignmentsType::Incremental, 1, 2, more);
     rig.manager.send(FromManager::Assignments(more)).await;
     rig.manager
-        .heard(|h| h.is("b", TaskState::Running) && h.is("a", TaskState::Shutdown))
+        .received(|h| h.is("b", TaskState::Running) && h.is("a", TaskState::Shutdown))
         .await;
-    // The one that runs is meant. The other has output, and nothing can be started in it.
+    // The service name resolves to the running task. The ended task has logs but refuses exec.
     assert_eq!(agent.find_task("web").unwrap().task.id, "b");
     assert!(agent.logs("a", LogOptions::default()).await.is_ok());
     let refused = agent.exec("a", ExecConfig::default()).await.err().unwrap();
     assert_eq!(refused.to_string(), "task web.1 is not running: shutdown");
     let third = set(AssignmentsType::Incremental, 2, 3, vec![one("c", 3)]);
     rig.manager.send(FromManager::Assignments(third)).await;
-    rig.manager.heard(|h| h.is("c", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("c", TaskState::Running)).await;
     let several = agent.find_task("web").unwrap_err().to_string();
     assert!(
         several.ends_with("name one of them: web.2, web.3"),
@@ -439,7 +439,7 @@ async fn a_task_is_found_by_what_people_type() {
 }
 
 #[test]
-fn of_a_service_that_crashes_the_last_one_that_ran_is_meant() {
+fn a_crash_looping_service_resolves_to_the_last_task_that_ran() {
     let view = |id: &str, state: TaskState, index: u64| {
         let mut task = task(id, 1, TaskState::Running);
         task.meta = Some(Meta {
@@ -471,7 +471,7 @@ fn of_a_service_that_crashes_the_last_one_that_ran_is_meant() {
 #[tokio::test]
 async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     let rig = Rig::new().await;
-    // Before there is a container, at its start, at its stop (also when the agent tries again), and at its removal.
+    // Panic during create, start, stop (including the agent's retry) and removal.
     let panics = [
         ("create a", u32::MAX),
         ("start b", u32::MAX),
@@ -489,13 +489,13 @@ async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     ];
     rig.manager.offer(1, tasks);
     let agent = rig.agent().await;
-    let running = |h: &Heard| h.is("c", TaskState::Running) && h.is("d", TaskState::Running);
-    rig.manager.heard(running).await;
+    let running = |h: &Received| h.is("c", TaskState::Running) && h.is("d", TaskState::Running);
+    rig.manager.received(running).await;
     let stop = set(AssignmentsType::Incremental, 1, 2, vec![shut("c", 3)]);
     rig.manager.send(FromManager::Assignments(stop)).await;
     for id in ["a", "b", "c"] {
-        let heard = rig.manager.heard(|h| h.is(id, TaskState::Failed)).await;
-        let status = heard.last(id).unwrap();
+        let received = rig.manager.received(|h| h.is(id, TaskState::Failed)).await;
+        let status = received.last(id).unwrap();
         assert!(status.err.contains("a bug, on purpose"), "{status:?}");
         assert_eq!(status.reason.as_ref().unwrap().code, "internal-error");
         assert!(!rig.dataplane.state().sandboxes.contains_key(id));
@@ -509,8 +509,8 @@ async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     rig.runtime.wait_for(|s| s.containers.len() == 1).await;
     assert!(matches!(state("d"), ContainerState::Running { .. }));
     assert_eq!(rig.runtime.state().starts["d"], 1);
-    let heard = rig.manager.heard(|h| h.is("d", TaskState::Running)).await;
-    assert!(heard.last("d").unwrap().healthy);
+    let received = rig.manager.received(|h| h.is("d", TaskState::Running)).await;
+    assert!(received.last("d").unwrap().healthy);
 
     let gone = vec![
         Change::RemoveTask("d".to_owned()),
@@ -519,19 +519,19 @@ async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     let gone = set(AssignmentsType::Incremental, 3, 4, gone);
     rig.manager.send(FromManager::Assignments(gone)).await;
     rig.dataplane.wait_for(|s| s.networks.is_empty()).await;
-    // Nothing holds the image any more.
+    // No task uses the image any more.
     rig.runtime.wait_for(|s| s.images.is_empty()).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_complete_set_drains_what_is_absent() {
+async fn a_complete_set_removes_absent_tasks() {
     let rig = Rig::new().await;
     rig.manager
         .offer(1, vec![network(), one("a", 1), one("b", 2)]);
     let agent = rig.agent().await;
     rig.manager
-        .heard(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
+        .received(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
         .await;
     rig.manager.offer(5, vec![network(), one("b", 2)]);
     rig.manager.session.lock().take();
@@ -545,21 +545,21 @@ async fn a_complete_set_drains_what_is_absent() {
 }
 
 #[tokio::test]
-async fn a_change_that_does_not_fit_makes_the_agent_ask_for_the_whole() {
+async fn a_revision_gap_makes_the_agent_reconnect_for_a_complete_set() {
     let rig = Rig::new().await;
     rig.manager.offer(4, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.acks == [4]).await;
+    rig.manager.received(|h| h.acks == [4]).await;
     let gap = set(AssignmentsType::Incremental, 9, 10, vec![one("b", 2)]);
     rig.manager.send(FromManager::Assignments(gap)).await;
     rig.manager
-        .heard(|h| h.registered == 2 && h.acks.len() == 2)
+        .received(|h| h.registered == 2 && h.acks.len() == 2)
         .await;
     assert!(!rig.runtime.state().containers.contains_key("b"));
-    // A manager that lags behind stops nothing.
+    // A stale set from a lagging manager stops no task.
     rig.manager.offer(3, vec![]);
     rig.manager.session.lock().take();
-    rig.manager.heard(|h| h.registered >= 4).await;
+    rig.manager.received(|h| h.registered >= 4).await;
     assert!(rig.runtime.state().containers.contains_key("a"));
     assert!(!rig.runtime.state().calls.contains(&"stop a".to_owned()));
     agent.stop().await;
@@ -572,14 +572,14 @@ async fn a_restart_adopts_running_tasks_without_a_manager() {
         .offer(1, vec![network(), row("a"), one("a", 1), one("b", 2)]);
     let agent = rig.agent().await;
     rig.manager
-        .heard(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
+        .received(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
         .await;
     agent.stop().await;
     rig.server.abort();
-    // Ends while nobody watches.
+    // The container exits while the agent is down.
     rig.runtime.exit("b", 3);
     let agent = Agent::start(rig.config(vec![])).await.unwrap();
-    // At once, for whoever types `exec` right after a restart.
+    // Known immediately, so that `exec` works right after a restart.
     assert_eq!(agent.containers_running(), 1);
     rig.dataplane
         .wait_for(|s| s.networks.contains_key("net"))
@@ -594,32 +594,32 @@ async fn a_restart_adopts_running_tasks_without_a_manager() {
         state.containers["a"].state,
         ContainerState::Running { .. }
     ));
-    // It still knows whom to ask.
+    // The list of managers was persisted.
     let info = agent.session().borrow().info.clone().unwrap();
     assert_eq!(info.managers.len(), 1);
-    // And goes on watching.
+    // The adopted container is still watched.
     rig.runtime.exit("a", 0);
     rig.dataplane.wait_for(|s| s.sandboxes.is_empty()).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn statuses_that_nobody_acknowledged_are_sent_again() {
+async fn unacknowledged_statuses_are_resent() {
     let rig = Rig::new().await;
     *rig.manager.deaf.lock() = true;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
     rig.runtime.wait_for(|s| s.starts.contains_key("a")).await;
-    rig.manager.heard(|h| h.acks == [1]).await;
-    assert!(rig.manager.heard.borrow().statuses.is_empty());
+    rig.manager.received(|h| h.acks == [1]).await;
+    assert!(rig.manager.received.borrow().statuses.is_empty());
     *rig.manager.deaf.lock() = false;
     rig.manager.session.lock().take();
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn the_ways_a_task_ends_are_told_apart() {
+async fn complete_failed_and_rejected_tasks_are_distinguished() {
     let rig = Rig::new().await;
     let mut missing = task("missing", 3, TaskState::Running);
     let spec = missing.spec.as_mut().unwrap().container.as_mut().unwrap();
@@ -638,23 +638,23 @@ async fn the_ways_a_task_ends_are_told_apart() {
     );
     let agent = rig.agent().await;
     rig.manager
-        .heard(|h| h.is("ok", TaskState::Running) && h.is("bad", TaskState::Running))
+        .received(|h| h.is("ok", TaskState::Running) && h.is("bad", TaskState::Running))
         .await;
     rig.runtime.exit("ok", 0);
     rig.runtime.exit("bad", 3);
-    let heard = rig
+    let received = rig
         .manager
-        .heard(|h| {
+        .received(|h| {
             h.is("ok", TaskState::Complete)
                 && h.is("bad", TaskState::Failed)
                 && h.is("missing", TaskState::Rejected)
         })
         .await;
-    let bad = heard.last("bad").unwrap();
+    let bad = received.last("bad").unwrap();
     assert_eq!(bad.err, "task: non-zero exit (3)");
     assert_eq!(bad.container.as_ref().unwrap().exit_code, 3);
     assert_eq!(
-        heard.last("missing").unwrap().err,
+        received.last("missing").unwrap().err,
         "No such image: nosuch:1"
     );
     assert!(rig.dataplane.state().sandboxes.is_empty());
@@ -685,17 +685,17 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
         s.calls.iter().filter(|c| c.starts_with("exec a")).count()
     };
     rig.runtime.wait_for(|s| probes(s) >= 3).await;
-    assert!(!rig.manager.heard.borrow().is("a", TaskState::Running));
-    let heard = rig
+    assert!(!rig.manager.received.borrow().is("a", TaskState::Running));
+    let received = rig
         .manager
-        .heard(|h| h.last("a").is_some_and(|status| !status.err.is_empty()));
+        .received(|h| h.last("a").is_some_and(|status| !status.err.is_empty()));
     let why = "not healthy yet: its health check ended with 1: check";
-    assert_eq!(heard.await.last("a").unwrap().err, why);
+    assert_eq!(received.await.last("a").unwrap().err, why);
     rig.runtime.change(|s| s.exec_exit = 0);
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     rig.runtime.change(|s| s.exec_exit = 1);
-    let heard = rig.manager.heard(|h| h.is("a", TaskState::Failed)).await;
-    let last = heard.last("a").unwrap();
+    let received = rig.manager.received(|h| h.is("a", TaskState::Failed)).await;
+    let last = received.last("a").unwrap();
     let why = "task: unhealthy container: its health check ended with 1: check";
     assert_eq!((last.err.as_str(), last.health_results.len()), (why, 2));
     assert!(rig.runtime.state().calls.contains(&"stop a".to_owned()));
@@ -703,16 +703,16 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
 }
 
 #[tokio::test]
-async fn a_task_waits_for_the_wish_to_run() {
+async fn a_task_starts_only_when_its_desired_state_is_running() {
     let rig = Rig::new().await;
     let ready = Change::Task(task("a", 1, TaskState::Ready));
     rig.manager.offer(1, vec![network(), ready]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Ready)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Ready)).await;
     assert!(rig.runtime.state().starts.is_empty());
     let go = set(AssignmentsType::Incremental, 1, 2, vec![one("a", 1)]);
     rig.manager.send(FromManager::Assignments(go)).await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     agent.stop().await;
 }
 
@@ -728,25 +728,25 @@ async fn a_network_that_cannot_be_programmed_holds_back_only_the_acknowledgement
     });
     rig.manager.offer(1, vec![bad, network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
-    assert!(rig.manager.heard.borrow().acks.is_empty());
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    assert!(rig.manager.received.borrow().acks.is_empty());
     rig.dataplane.change(|s| s.broken_networks.clear());
-    rig.manager.heard(|h| h.acks == [1]).await;
+    rig.manager.received(|h| h.acks == [1]).await;
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_that_leaves_stops_everything_and_says_goodbye() {
+async fn a_leaving_node_stops_its_tasks_and_sends_goodbye() {
     let rig = Rig::new().await;
     rig.manager
         .offer(1, vec![network(), one("a", 1), one("b", 2)]);
     let mut agent = rig.agent().await;
     rig.manager
-        .heard(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
+        .received(|h| h.is("a", TaskState::Running) && h.is("b", TaskState::Running))
         .await;
     agent.leave().await.unwrap();
     rig.manager
-        .heard(|h| h.goodbyes == 1 && h.is("a", TaskState::Shutdown))
+        .received(|h| h.goodbyes == 1 && h.is("a", TaskState::Shutdown))
         .await;
     assert!(rig.runtime.state().containers.is_empty());
     assert!(rig.dataplane.state().sandboxes.is_empty());
@@ -757,7 +757,7 @@ async fn a_node_that_was_removed_stops_its_tasks_and_can_still_leave() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let mut agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     let session = rig.manager.session.lock().take().unwrap();
     let removed = swarm_identity::removed("node n has been removed from the cluster");
     session.send(Err(removed)).await.unwrap();
@@ -769,11 +769,11 @@ async fn a_node_that_was_removed_stops_its_tasks_and_can_still_leave() {
 
 #[tokio::test]
 #[expect(clippy::disallowed_methods, reason = "a test")]
-async fn on_start_containers_of_unknown_tasks_are_removed_and_those_of_persons_stay() {
+async fn startup_removes_containers_of_unknown_tasks_but_not_standalone_ones() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
     agent.stop().await;
     rig.runtime.change(|state| {
         let mut own = state.containers["a"].clone();
@@ -783,13 +783,13 @@ async fn on_start_containers_of_unknown_tasks_are_removed_and_those_of_persons_s
     std::fs::remove_dir_all(rig.dir.path().join("agent")).unwrap();
     rig.manager.offer(2, vec![]);
     let agent = rig.agent().await;
-    rig.manager.heard(|h| h.acks.last() == Some(&2)).await;
+    rig.manager.received(|h| h.acks.last() == Some(&2)).await;
     assert!(rig.runtime.state().containers.keys().eq(["own"]));
     assert!(rig.dataplane.state().sandboxes.is_empty());
     agent.stop().await;
 }
 
-/// Kills the agent at one point after the other of a task's whole life, starts it again, and lets it finish.
+/// Kills the agent at each point of a task's lifecycle in turn, restarts it and lets it finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind() {
     let mut point = 1;
@@ -799,10 +799,10 @@ async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind()
         rig.fuse.arm(point);
         let life = async {
             let agent = rig.agent().await;
-            rig.manager.heard(|h| h.is("a", TaskState::Running)).await;
+            rig.manager.received(|h| h.is("a", TaskState::Running)).await;
             rig.manager.offer(2, vec![network(), shut("a", 1)]);
             rig.manager.session.lock().take();
-            rig.manager.heard(|h| h.is("a", TaskState::Shutdown)).await;
+            rig.manager.received(|h| h.is("a", TaskState::Shutdown)).await;
             rig.manager.offer(3, vec![]);
             rig.manager.session.lock().take();
             rig.runtime.wait_for(|s| s.containers.is_empty()).await;
@@ -820,7 +820,7 @@ async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind()
             rig.manager.offer(2, vec![network(), shut("a", 1)]);
             rig.manager.session.lock().take();
             rig.manager
-                .heard(|h| {
+                .received(|h| {
                     h.statuses
                         .get("a")
                         .is_some_and(|all| all.iter().any(|s| s.state > TaskState::Running as i32))
@@ -829,7 +829,7 @@ async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind()
                 .await;
             rig.manager.offer(3, vec![]);
             rig.manager.session.lock().take();
-            rig.manager.heard(|h| h.acks.last() == Some(&3)).await;
+            rig.manager.received(|h| h.acks.last() == Some(&3)).await;
             rig.runtime.wait_for(|s| s.containers.is_empty()).await;
             rig.dataplane.wait_for(|s| s.networks.is_empty()).await;
             agent.stop().await;

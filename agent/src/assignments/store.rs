@@ -1,17 +1,15 @@
-//! What survives a restart of the agent: the assignments it accepted (tasks,
-//! networks with their tables), how far each task is, and the managers it knows.
+//! The agent's persistent state: accepted assignments (tasks, and networks with their tables),
+//! each task's progress, and the known managers.
 //!
-//! One database under `<data>/agent`, written by one worker that commits
-//! everything pending at once and syncs it. A value is cut at
-//! 6 KiB over several keys: a page that outgrows 128 KiB would become a blob
-//! that is never synced. After a failed write nothing more is written, because
-//! what the disk holds is no longer known: the process has to end, and another
-//! goes on from what it finds. Running tasks are left alone.
+//! The database is in `<data>/agent`. A single writer commits all pending batches together and
+//! syncs them. Values are split into 6 KiB parts under several keys, because sled stores a page
+//! over 128 KiB as a blob that it never syncs. After a failed write the disk's contents are
+//! unknown, so nothing more is written: the process must exit, and the next one resumes from the
+//! disk. Running tasks are not affected.
 //!
-//! A damaged database can show older versions of some of its pages, or of all: a
-//! task that was started would be started again. So every commit also writes a sum
-//! over all keys and values, and the number of commits, of which a small file beside
-//! the database knows how far they were durable.
+//! A damaged database can return old versions of some or all pages, which could start a task a
+//! second time. To detect this, every commit also writes a checksum over all records and a commit
+//! count, and the `mark` file next to the database records the last durable count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,29 +20,29 @@ use imbl::ordmap::DiffItem;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use swarm_disk::{Changes, Database, DatabaseError, Disk, File, Started, Threads, Tree};
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{EndpointEntry, Network, ServiceEntry, SessionInfo, Task, TaskStatus};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::held::Held;
+use super::state::AssignmentState;
 use crate::network::NetworkView;
 
 /// First byte of every value. A larger one was written by a newer version.
 const FORMAT: u8 = 1;
-/// Bytes of a value under one key.
+/// Maximum bytes of a value stored under one key.
 const PART: usize = 6 << 10;
-/// Of the database.
+/// Size of the database's page cache.
 const CACHE_BYTES: u64 = 16 << 20;
-/// The record with the sum of all others.
+/// Key of the record that holds the checksum of all other records.
 const SUM: &str = "m/sum";
-/// Commits waiting for the writer; a task waits when there are more.
+/// Capacity of the writer's queue. Callers wait when it is full.
 const PENDING_MAX: usize = 256;
 
-/// Why the local store cannot be used.
+/// An error from the local store.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LocalError {
-    /// Its contents make no sense. Nothing was touched.
+    /// The store is corrupt. It was left unmodified.
     #[error(
         "{}: {reason}; move this directory away to start empty (this node's containers are then stopped)",
         path.display()
@@ -52,10 +50,10 @@ pub enum LocalError {
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What was found.
+        /// Description of the damage.
         reason: String,
     },
-    /// A newer version wrote it.
+    /// The store was written in a newer format.
     #[error("{} was written by a newer version (format {format}); upgrade this one", path.display())]
     Newer {
         /// The file.
@@ -63,25 +61,25 @@ pub enum LocalError {
         /// The format found.
         format: u8,
     },
-    /// The disk refused.
+    /// Disk I/O failed.
     #[error("{step} {}: {reason}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         reason: String,
     },
 }
 
-/// How far a task is.
+/// A task's persisted progress.
 #[derive(Clone, PartialEq, Message)]
 pub struct TaskRecord {
     /// The newest status.
     #[prost(message, optional, tag = "1")]
     pub status: Option<TaskStatus>,
-    /// Its container may have been started: it must never be made again.
+    /// Whether the container may have been started. If so, it must never be created again.
     #[prost(bool, tag = "2")]
     pub started: bool,
 }
@@ -89,24 +87,24 @@ pub struct TaskRecord {
 /// A task found in the store.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredTask {
-    /// As last assigned.
+    /// The task as last assigned.
     pub task: Arc<Task>,
-    /// How far it was.
+    /// Its persisted progress.
     pub record: TaskRecord,
-    /// It is no longer assigned: stop it and remove every trace.
+    /// Whether the task is no longer assigned and must be stopped and removed.
     pub removed: bool,
 }
 
-/// What the store held when it was opened.
+/// The contents of the store when it was opened.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LocalState {
     /// The assignments.
-    pub held: Held,
-    /// All tasks, those being removed too.
+    pub held: AssignmentState,
+    /// All tasks, including those being removed.
     pub tasks: BTreeMap<TaskId, StoredTask>,
-    /// What a manager said last of the node and the cluster.
+    /// The last session information received from a manager.
     pub session: Option<SessionInfo>,
-    /// How often the agent was started before.
+    /// Number of previous starts of the agent.
     pub starts: u64,
 }
 
@@ -125,7 +123,7 @@ struct Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Everything queued is written before the worker ends. A task cannot be waited for here.
+        // The writer drains its queue before it ends. Only a thread can be joined here, not a task.
         drop(self.queue.take());
         if let Some(Started::Thread(thread)) = self.worker.take()
             && thread.join().is_err()
@@ -140,7 +138,7 @@ struct Commit {
     done: oneshot::Sender<Result<(), LocalError>>,
 }
 
-/// Changes that are written together or not at all.
+/// Changes that are written atomically.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
     writes: Vec<(String, Option<Vec<u8>>)>,
@@ -153,36 +151,36 @@ impl WriteBatch {
         self.writes.is_empty()
     }
 
-    /// A task that is assigned once more.
+    /// Stores a task that was assigned again after its removal.
     pub fn task(&mut self, task: &Task) {
         self.put(format!("t/{}", task.id), task);
     }
 
-    /// How far a task is.
+    /// Stores a task's progress.
     pub fn record(&mut self, task: &TaskId, record: &TaskRecord) {
         self.put(format!("r/{task}"), record);
     }
 
-    /// Nothing of a task is left.
+    /// Deletes all records of a task.
     pub fn remove_task(&mut self, task: &TaskId) {
         self.delete(format!("t/{task}"));
         self.delete(format!("r/{task}"));
         self.delete(format!("x/{task}"));
     }
 
-    /// What a manager said of the node and the cluster.
+    /// Stores the session information from a manager.
     pub fn session(&mut self, info: &SessionInfo) {
         self.put("m/session".to_owned(), info);
     }
 
-    /// How often the agent was started.
+    /// Stores the number of agent starts.
     pub fn starts(&mut self, starts: u64) {
         self.number("m/starts", starts);
     }
 
-    /// The difference between two held sets. Tasks that are no longer assigned are marked and stay
-    /// until [`Self::remove_task`]: they still have to be stopped.
-    pub fn assignments(&mut self, old: &Held, new: &Held) {
+    /// Stores the difference between two assignment states. Tasks that are no longer assigned still
+    /// have to be stopped, so they are only marked until [`Self::remove_task`].
+    pub fn assignments(&mut self, old: &AssignmentState, new: &AssignmentState) {
         if old.revision != new.revision {
             self.number("m/revision", new.revision);
         }
@@ -258,11 +256,11 @@ impl WriteBatch {
 }
 
 impl LocalStore {
-    /// Opens (or makes) the store in `<data_dir>/agent` and reads all of it. Waits for the disk.
+    /// Opens or creates the store in `<data_dir>/agent` and reads all of it. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`LocalError`], with the file. A corrupt store is refused and left as it is: starting
-    /// without it would stop containers that somebody relies on.
+    /// Fails with a [`LocalError`] that names the file. A corrupt store is rejected and left
+    /// unmodified, because starting without it would stop the node's containers.
     pub async fn open(
         disk: &dyn Disk,
         threads: Threads,
@@ -270,7 +268,7 @@ impl LocalStore {
     ) -> Result<(Self, LocalState), LocalError> {
         let dir = data_dir.join("agent");
         let path = dir.join("db");
-        // Tasks carry credentials of registries: the directory is for root only.
+        // Tasks contain registry credentials, so only root may read the directory.
         let opened = disk.database(&dir, CACHE_BYTES).await;
         let db = opened.map_err(|error| failed("open", &path, error))?;
         let tree = db.tree(None);
@@ -280,7 +278,7 @@ impl LocalStore {
         let mark = open_mark(disk, &dir, sum.commits).await?;
         let (queue, commits) = mpsc::channel(PENDING_MAX);
         let (breaks, broken) = watch::channel(None);
-        let written = Written {
+        let written = StoreFiles {
             db,
             tree,
             mark,
@@ -299,15 +297,15 @@ impl LocalStore {
         Ok((store, state))
     }
 
-    /// The write that has failed, once one has: nothing is written any more.
+    /// Watches for the first failed write, after which the store accepts no more writes.
     pub fn broken(&self) -> watch::Receiver<Option<LocalError>> {
         self.broken.clone()
     }
 
-    /// Returns when the batch is on disk.
+    /// Writes the batch and returns once it is durable.
     ///
     /// # Errors
-    /// [`LocalError::Io`]; from then on every commit fails.
+    /// Fails with [`LocalError::Io`], after which every commit fails.
     pub async fn commit(&self, batch: WriteBatch) -> Result<(), LocalError> {
         let gone = || LocalError::Io {
             step: "write to",
@@ -362,12 +360,12 @@ pub(crate) fn records(batch: &WriteBatch) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-/// What a store holds that has these records and the sum that belongs to them.
+/// Parses these records as a store, after adding the correct checksum.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn read(mut records: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<LocalState, String> {
     let name = |key: &[u8]| split_key(key).map(|(name, _)| name);
     records.retain(|key, _| name(key).as_deref() != Some(SUM));
-    let mut sum = Sum::default();
+    let mut sum = Checksum::default();
     for (key, value) in &records {
         sum.add(key, value);
     }
@@ -382,21 +380,22 @@ pub(crate) fn read(mut records: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<LocalState
     read.map(|(state, _)| state).map_err(|e| e.to_string())
 }
 
-/// What the store holds once `held` has been written to an empty one.
+/// Writes `held` to an empty store and reads it back.
 #[cfg(feature = "fuzzing")]
-pub(crate) fn reread(held: &Held) -> Result<LocalState, String> {
+pub(crate) fn reread(held: &AssignmentState) -> Result<LocalState, String> {
     let mut batch = WriteBatch::default();
-    batch.assignments(&Held::default(), held);
+    batch.assignments(&AssignmentState::default(), held);
     read(records(&batch))
 }
 
-/// Whether these very records, sum and all, are a store.
+/// Whether these records, including their checksum, form a valid store.
 #[cfg(feature = "fuzzing")]
 pub(crate) fn is_store(records: BTreeMap<Vec<u8>, Vec<u8>>) -> bool {
     read_all(records.into_iter().map(Ok), Path::new("db")).is_ok()
 }
 
-/// First part: format, number of parts, data. Later parts: data.
+/// Splits a value into parts and returns their number. The first part starts with the format
+/// byte and the number of parts.
 fn put_parts(batch: &mut Changes, key: &str, value: &[u8]) -> u16 {
     let parts = value.len().div_ceil(PART).max(1);
     let parts = u16::try_from(parts).expect("messages are bounded far below 65,535 parts");
@@ -411,14 +410,14 @@ fn put_parts(batch: &mut Changes, key: &str, value: &[u8]) -> u16 {
     parts
 }
 
-/// Over all records but itself.
+/// The commit count and a checksum over all other records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Sum {
+struct Checksum {
     commits: u64,
     total: u128,
 }
 
-impl Sum {
+impl Checksum {
     fn add(&mut self, key: &[u8], value: &[u8]) {
         self.total = self.total.wrapping_add(digest(key, value));
     }
@@ -450,14 +449,14 @@ fn digest(key: &[u8], value: &[u8]) -> u128 {
     u128::from_be_bytes(*hash.first_chunk().expect("it has 32 bytes"))
 }
 
-/// Number of commits that were durable, with its own digest.
+/// Encodes the `mark` file: the number of durable commits, followed by its digest.
 fn mark(commits: u64) -> Vec<u8> {
     let commits = commits.to_be_bytes();
     [&commits[..], &digest(b"mark", &commits).to_be_bytes()].concat()
 }
 
-/// The file beside the database that says how many commits were durable; refused when the database
-/// has fewer.
+/// Opens the `mark` file, which records the number of durable commits. Fails if the database has
+/// fewer commits than that.
 async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn File>, LocalError> {
     let path = dir.join("mark");
     let io = |step, error: std::io::Error| failed(step, &path, error.into());
@@ -471,7 +470,7 @@ async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn 
             .first_chunk()
             .map(|bytes| u64::from_be_bytes(*bytes));
         let durable = durable.filter(|durable| mark(*durable) == content);
-        let durable = durable.ok_or_else(|| corrupt("it is damaged".to_owned()))?;
+        let durable = durable.ok_or_else(|| corrupt("the file is damaged".to_owned()))?;
         if commits < durable {
             return Err(LocalError::Corrupt {
                 path: dir.join("db"),
@@ -479,9 +478,10 @@ async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn 
             });
         }
     } else if commits > 0 {
-        return Err(corrupt("it is missing beside a database".to_owned()));
+        return Err(corrupt("the file is missing although the database exists".to_owned()));
     } else {
-        // Whole before there is anything to lose; then overwritten in its place, within one sector.
+        // Created atomically before the first commit; later overwritten in place, within one
+        // sector.
         let aside = dir.join("mark.new");
         swarm_disk::replace(disk, &path, &aside, &[&mark(0)])
             .await
@@ -490,16 +490,16 @@ async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn 
     disk.open(&path).map_err(|error| io("open", error))
 }
 
-/// What the writer writes to.
-struct Written {
+/// The files and running checksum that the writer owns.
+struct StoreFiles {
     db: Arc<dyn Database>,
     tree: Box<dyn Tree>,
     mark: Box<dyn File>,
-    sum: Sum,
+    sum: Checksum,
 }
 
 async fn write_loop(
-    mut to: Written,
+    mut to: StoreFiles,
     path: PathBuf,
     mut commits: mpsc::Receiver<Commit>,
     broken: watch::Sender<Option<LocalError>>,
@@ -525,27 +525,27 @@ async fn write_loop(
             });
         }
         for commit in group {
-            // Whoever does not wait for the disk has dropped the other end.
+            // A caller that no longer waits has dropped the receiver.
             let _ = commit.done.send(result.clone());
         }
     }
 }
 
-impl Written {
+impl StoreFiles {
     async fn write_group(&mut self, group: &[Commit]) -> Result<(), DatabaseError> {
         for commit in group {
             self.write(&commit.batch)?;
         }
-        if Bug::AgentNotSynced.is_back() {
+        if Bug::AgentNotSynced.enabled() {
             return Ok(());
         }
         self.db.sync().await?;
-        // Not synced: after a power cut it may be older, never newer than the database.
+        // Not synced: after a power cut the mark may be older than the database, but never newer.
         Ok(self.mark.write_at(&mark(self.sum.commits), 0)?)
     }
 
     fn write(&mut self, batch: &WriteBatch) -> Result<(), DatabaseError> {
-        // What a batch says last of a record counts.
+        // The last write to a key in a batch wins.
         let writes: BTreeMap<&String, &Option<Vec<u8>>> = batch
             .writes
             .iter()
@@ -584,17 +584,17 @@ impl Written {
 fn read_all(
     records: impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), DatabaseError>>,
     path: &Path,
-) -> Result<(LocalState, Sum), LocalError> {
+) -> Result<(LocalState, Checksum), LocalError> {
     let corrupt = |key: &str, reason: &str| LocalError::Corrupt {
         path: path.to_owned(),
         reason: format!("record {key}: {reason}"),
     };
-    let mut found = Sum::default();
+    let mut found = Checksum::default();
     let mut values: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let mut missing: Option<(String, u16, u16)> = None;
     for item in records {
         let (key, data) = item.map_err(|error| failed("read", path, error))?;
-        let (name, part) = split_key(&key).ok_or_else(|| corrupt("?", "strange key"))?;
+        let (name, part) = split_key(&key).ok_or_else(|| corrupt("?", "unrecognised key"))?;
         if name != SUM {
             found.add(&key, &data);
         }
@@ -612,7 +612,7 @@ fn read_all(
             continue;
         }
         if part != 0 || data.len() < 3 {
-            return Err(corrupt(&name, "its beginning is missing"));
+            return Err(corrupt(&name, "its first part is missing"));
         }
         if data[0] > FORMAT {
             return Err(LocalError::Newer {
@@ -630,14 +630,14 @@ fn read_all(
         return Err(corrupt(&open, "a part is missing"));
     }
     let written = match values.remove(SUM) {
-        None => Sum::default(),
-        Some(sum) => Sum::decode(&sum).ok_or_else(|| corrupt(SUM, "of another length"))?,
+        None => Checksum::default(),
+        Some(sum) => Checksum::decode(&sum).ok_or_else(|| corrupt(SUM, "wrong length"))?,
     };
     let state = build_state(&values).map_err(|(key, reason)| corrupt(&key, &reason))?;
     if found.total != written.total {
         return Err(corrupt(
             SUM,
-            "some records are missing, or are older than others",
+            "checksum mismatch: some records are missing or stale",
         ));
     }
     Ok((state, written))
@@ -666,8 +666,8 @@ fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalState, Named> 
     let mut tasks: BTreeMap<TaskId, Task> = BTreeMap::new();
     let mut records: BTreeMap<TaskId, TaskRecord> = BTreeMap::new();
     let mut removed: BTreeSet<TaskId> = BTreeSet::new();
-    let strange = |key: &str| (key.to_owned(), "strange key".to_owned());
-    // "n/" comes after "e/": rows are kept aside until their network is read.
+    let strange = |key: &str| (key.to_owned(), "unrecognised key".to_owned());
+    // Keys "e/" sort before "n/", so rows are read before their network.
     for (key, value) in values {
         let (kind, rest) = key.split_once('/').ok_or_else(|| strange(key))?;
         match (kind, rest.split_once('/')) {
@@ -712,7 +712,7 @@ fn build_state(values: &BTreeMap<String, Vec<u8>>) -> Result<LocalState, Named> 
     }
     for (id, task) in tasks {
         let task = Arc::new(task);
-        // A task that was assigned but not begun has no record yet.
+        // A task that was assigned but not yet started has no record.
         let record = records.remove(&id).unwrap_or_default();
         let removed = removed.remove(&id);
         if !removed {

@@ -1,4 +1,4 @@
-//! Goes on with the containers that an earlier process has left.
+//! Adopts the standalone containers of a previous swarmd process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::volume_removal;
 use crate::owner::Owner;
 use crate::runtime::{ContainerState, deletion};
 
-/// Puts the containers of an earlier process together with what the runtime has, and goes on with them.
+/// Matches the stored records with the runtime's containers and starts a loop for each record.
 pub(crate) async fn adopt(
     shared: &Arc<Shared>,
     containers: Vec<Container>,
@@ -40,16 +40,17 @@ pub(crate) async fn adopt(
     reconciled.map_err(network_error)?;
     let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
     for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {
-        // The record is written before the first start, so this one has lost it and may hold data.
+        // Records are written before the first start, so this one was lost. The container may hold
+        // data.
         if *state != ContainerState::Created {
-            tracing::error!(container = %left, "a container has no record and is left as it is; see docs/deletion.md");
+            tracing::error!(container = %left, "a container has no record and is left untouched; see docs/deletion.md");
             continue;
         }
-        tracing::warn!(container = %left, "removing a container that was never finished");
+        tracing::warn!(container = %left, "removing a container whose creation did not finish");
         shared.runtime.remove(left).await.map_err(runtime_error)?;
     }
     if let Err(error) = volume_removal::refresh_users(shared).await {
-        tracing::warn!(%error, "no volume can be removed");
+        tracing::warn!(%error, "cannot list the volumes in use; volumes cannot be removed");
     }
     deletion::start(shared.volumes.leftovers());
     let mut begun = Vec::new();
@@ -62,12 +63,12 @@ pub(crate) async fn adopt(
         if running {
             shared.attachments.hold(&id, attachments_of(&container));
             for name in volumes_of(&container) {
-                if let Err(error) = shared.volumes.take(name, &id).await {
-                    tracing::warn!(%error, "a running container has a volume that is not as it should be");
+                if let Err(error) = shared.volumes.acquire(name, &id).await {
+                    tracing::warn!(%error, "cannot acquire a volume of a running container");
                 }
             }
         }
-        shared.roster.reserve(&container.name, &id)?;
+        shared.registry.reserve(&container.name, &id)?;
         begun.push(Machine::adopt(
             container,
             state,

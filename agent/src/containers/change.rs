@@ -1,4 +1,4 @@
-//! Changes of a container that are not its life: name, limits, networks.
+//! Changes to a container's configuration: name, limits and networks.
 
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
@@ -8,12 +8,12 @@ use super::networks::network_error;
 use super::reattach::reattach;
 use super::request::{Change, UpdateContainer};
 use super::sandbox::{
-    Mode, attachments_of, container_config, link_names, mode, note, owner, sandbox_spec,
+    Mode, attachments_of, container_config, link_names, mode, record_sandbox, owner, sandbox_spec,
 };
 use super::shared::Shared;
 use super::steps::{attach, linked, runtime_error};
 
-/// The record as it is to be. What runs has changed already when this returns.
+/// Applies a change to the container, if it is running, and returns the updated record.
 pub(crate) async fn change(
     shared: &Shared,
     mut container: Container,
@@ -28,7 +28,7 @@ pub(crate) async fn change(
             if runs {
                 renew_sandbox(shared, &mut container).await?;
             }
-            shared.tell(&container, "rename", &[("oldName", format!("/{before}"))]);
+            shared.emit(&container, "rename", &[("oldName", format!("/{before}"))]);
         }
         Change::Update(update) => {
             apply(&mut container, update)?;
@@ -46,10 +46,10 @@ pub(crate) async fn change(
                     .await;
                 updated.map_err(runtime_error)?;
             }
-            shared.tell(&container, "update", &[]);
+            shared.emit(&container, "update", &[]);
         }
         Change::Connect(endpoint) => {
-            own_network(&container)?;
+            require_own_sandbox(&container)?;
             let name = container.name.clone();
             let networking = container.networking.get_or_insert_default();
             if networking
@@ -99,7 +99,7 @@ pub(crate) async fn change(
             }
         }
         Change::Disconnect { network, force } => {
-            own_network(&container)?;
+            require_own_sandbox(&container)?;
             let id = owner(&container).to_string();
             let networking = container.networking.get_or_insert_default();
             let place = networking
@@ -128,8 +128,8 @@ pub(crate) async fn change(
     Ok(container)
 }
 
-/// Networks come and go only in a sandbox of its own.
-fn own_network(container: &Container) -> Result<(), ContainerError> {
+/// Fails unless the container has its own sandbox, which connect and disconnect require.
+fn require_own_sandbox(container: &Container) -> Result<(), ContainerError> {
     let text = match mode(container.networking.as_ref()) {
         Mode::Own => return Ok(()),
         Mode::Host => {
@@ -154,13 +154,13 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
         .await
         .map_err(network_error)?;
     let networking = container.networking.get_or_insert_default();
-    note(networking, &sandbox);
+    record_sandbox(networking, &sandbox);
     let id = ContainerId::from(&container.id);
     shared.attachments.keep(&id, &attachments_of(container));
     let progress = container.progress.as_ref();
     shared
         .attachments
-        .runs(&id, progress.map_or(0, |progress| progress.pid));
+        .report_running(&id, progress.map_or(0, |progress| progress.pid));
     let linked = Container {
         spec: known,
         ..container.clone()
@@ -172,7 +172,7 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
     renewed.await.map_err(runtime_error)
 }
 
-/// Takes over what is not 0.
+/// Copies the non-zero fields of `update` into the record.
 fn apply(container: &mut Container, update: UpdateContainer) -> Result<(), ContainerError> {
     fn set(old: &mut i64, new: i64) {
         if new != 0 {

@@ -1,4 +1,4 @@
-//! Makes a container: everything that it keeps until it is removed.
+//! Creates a standalone container: its record, root file system and volumes.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,7 +12,7 @@ use swarm_proto::v1::{
 use super::driver::begin;
 use super::machine::Machine;
 use super::request::NewContainer;
-use super::roster::view;
+use super::registry::view;
 use super::sandbox::{config_without_network, owner};
 use super::shared::Shared;
 use super::steps::runtime_error;
@@ -20,7 +20,7 @@ use super::{ContainerError, ContainerView, volume_removal};
 use crate::network::bridges;
 use crate::runtime::people::Image;
 
-/// Makes it; what was begun is undone if a step fails.
+/// Creates the container. Undoes the completed steps if a later one fails.
 pub(crate) async fn create(
     shared: &Arc<Shared>,
     wanted: NewContainer,
@@ -51,7 +51,7 @@ pub(crate) async fn create(
     if let Some(host) = &mut container.host {
         for mode in [&mut host.pid_mode, &mut host.ipc_mode] {
             if let Some(other) = mode.strip_prefix("container:") {
-                *mode = format!("container:{}", shared.roster.find(other)?.container.id);
+                *mode = format!("container:{}", shared.registry.find(other)?.container.id);
             }
         }
     }
@@ -59,7 +59,7 @@ pub(crate) async fn create(
     container.named_volumes = add_mounts(shared, &mut mounts, &volumes_from, &image)?;
 
     let id = ContainerId::random();
-    container.name = shared.roster.reserve(&container.name, &id)?;
+    container.name = shared.registry.reserve(&container.name, &id)?;
     container.id = id.to_string();
     container.created_at = Some(SystemTime::now().into());
     container.image_id = image.id;
@@ -68,15 +68,15 @@ pub(crate) async fn create(
     let made = make(shared, &mut container, mounts, &mut anonymous).await;
     if let Err(error) = made {
         if let Err(error) = shared.runtime.remove(&owner(&container)).await {
-            tracing::warn!(%error, "a container that could not be made is not removed yet");
+            tracing::warn!(%error, "cannot clean up a container whose creation failed");
         }
         drop(uses);
         volume_removal::release(shared, &id).await;
         volume_removal::remove_anonymous(shared, &anonymous, &id).await;
-        shared.roster.remove(&id);
+        shared.registry.remove(&id);
         return Err(error);
     }
-    shared.tell(&container, "create", &[]);
+    shared.emit(&container, "create", &[]);
     begin(shared, Machine::new(container.clone()), Vec::new());
     Ok(view(Arc::new(container)))
 }
@@ -85,7 +85,7 @@ fn spec_mut(container: &mut Container) -> &mut ContainerSpec {
     container.spec.get_or_insert_default()
 }
 
-/// Volumes, files, record. The names of new anonymous volumes are added to `anonymous`.
+/// Creates the volumes, root file system and record. Adds new anonymous volumes to `anonymous`.
 async fn make(
     shared: &Shared,
     container: &mut Container,
@@ -106,7 +106,7 @@ async fn make(
         };
         let (volume, new) = shared.volumes.ensure(volume).await?;
         if new {
-            shared.tell_volume(&volume.name, "create");
+            shared.emit_volume_event(&volume.name, "create");
         }
         if mount.source.is_empty() {
             anonymous.push(volume.name.clone());
@@ -135,7 +135,7 @@ async fn make(
     let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
     for mount in mounts {
         if mount.r#type() == MountType::Volume && !mount.no_copy {
-            let path = shared.volumes.take(&mount.source, &id).await?;
+            let path = shared.volumes.acquire(&mount.source, &id).await?;
             let filled = shared
                 .runtime
                 .fill_volume(&config.owner, &mount.target, &path)
@@ -143,11 +143,11 @@ async fn make(
             filled.map_err(runtime_error)?;
         }
     }
-    shared.volumes.give_back(&id).await;
-    shared.kept.write(&id, container).await
+    shared.volumes.release(&id).await;
+    shared.store.write(&id, container).await
 }
 
-/// What the image says goes behind what the person says.
+/// Fills in labels, stop signal and health check from the image where the spec leaves them unset.
 fn take_from_image(spec: &mut ContainerSpec, image: &Image, health: Option<HealthConfig>) {
     for (key, value) in image.labels() {
         spec.labels.entry(key).or_insert(value);
@@ -176,7 +176,7 @@ fn take_from_image(spec: &mut ContainerSpec, image: &Image, health: Option<Healt
     }
 }
 
-/// Fills in which network a person means: a bridge of this node, or else one of the cluster's.
+/// Resolves the endpoint's network reference to a local bridge or else a cluster network.
 pub(crate) async fn resolve_network(
     shared: &Shared,
     endpoint: &mut ContainerEndpoint,
@@ -221,18 +221,18 @@ fn name_of(network: &Network) -> &str {
     annotations.map_or("", |annotations| &annotations.name)
 }
 
-/// In Docker's words.
+/// Returns Docker's error for a failed network attachment.
 pub(crate) fn not_attached(network: &str, reason: &str) -> ContainerError {
     ContainerError::forbidden(format!("Could not attach to network {network}: {reason}"))
 }
 
-/// With IDs in place of names, and an endpoint for the network that `mode` names.
+/// Replaces names with IDs, and puts the endpoint of the network in `mode` first.
 async fn resolve_networking(
     shared: &Shared,
     mut networking: ContainerNetworking,
 ) -> Result<ContainerNetworking, ContainerError> {
     if let Some(other) = networking.mode.strip_prefix("container:") {
-        let other = shared.roster.find(other)?;
+        let other = shared.registry.find(other)?;
         if !networking.ports.is_empty() {
             let text = "conflicting options: port publishing and the container type network mode";
             return Err(ContainerError::invalid(text));
@@ -243,7 +243,7 @@ async fn resolve_networking(
         });
     }
     if matches!(networking.mode.as_str(), "host" | "none") {
-        // Ports of the host's network are published anyway, and without a network there are none.
+        // Ports need no publishing with host networking, and cannot be published without a network.
         return Ok(ContainerNetworking {
             mode: networking.mode,
             ..ContainerNetworking::default()
@@ -274,7 +274,7 @@ async fn resolve_networking(
     Ok(networking)
 }
 
-/// What a person asks of a network that is known.
+/// Rejects endpoint options that the default bridge does not support.
 pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), ContainerError> {
     let default = endpoint.network_id == bridges::DEFAULT;
     if default && !endpoint.wanted_address.is_empty() {
@@ -288,8 +288,8 @@ pub(crate) fn check_endpoint(endpoint: &ContainerEndpoint) -> Result<(), Contain
     Ok(())
 }
 
-/// Adds the mounts of other containers, and volumes for what the image wants to keep. Returns the volumes that are mounted by
-/// name, here or in the container that a mount is taken from.
+/// Adds the `--volumes-from` mounts and an anonymous volume for each `VOLUME` of the image. Returns
+/// the volumes that are mounted by name, by this container or by one that it inherits from.
 fn add_mounts(
     shared: &Shared,
     mounts: &mut Vec<Mount>,
@@ -318,7 +318,7 @@ fn add_mounts(
             }
             None => (from.as_str(), false),
         };
-        let other = shared.roster.find(reference)?;
+        let other = shared.registry.find(reference)?;
         inherited_unnamed.extend(volume_removal::unnamed_volumes(&other.container));
         let theirs = other.container.spec.iter().flat_map(|spec| &spec.mounts);
         for mount in theirs.filter(|mount| mount.r#type() != MountType::Tmpfs) {

@@ -1,7 +1,8 @@
-//! Performs what [`super::machine`] decides: one loop for each container.
+//! Performs the actions of [`super::machine`], in one loop per container.
 //!
-//! After each event the record is written first; then people are answered and told, and steps begin. When the process stops,
-//! waits are dropped, steps that touch the kernel are finished, and the container goes on.
+//! After each event the record is written first; then responses and events are sent and new steps
+//! start. When swarmd stops, waits are cancelled, steps that touch the kernel are finished, and the
+//! container keeps running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,29 +20,29 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::ContainerError;
-use super::asked::{Answer, Asked};
+use super::pending_request::{Response, PendingRequest};
 use super::change::change;
 use super::health;
-use super::machine::{Action, Event, Happened, Machine, Ticket};
+use super::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
 use super::request::Change;
-use super::roster::{Entry, Shown};
-use super::sandbox::{forget, owner};
+use super::registry::{Entry, Snapshot};
+use super::sandbox::{clear_sandbox, owner};
 use super::shared::Shared;
 use super::steps;
 use crate::owner::Owner;
 use crate::panics::{caught, stop_container};
 use crate::tasks::driver::{pause, watch_exit};
-use crate::timing::FINISH_MAX;
+use crate::timing::SHUTDOWN_TIMEOUT;
 
-/// Requests to one container that wait to be taken in. Who comes later waits to ask.
+/// Capacity of a container's request queue. Callers wait when it is full.
 const REQUESTS: usize = 16;
 
-/// What comes back from a step.
+/// The result of a step.
 pub(crate) enum Done {
     Event(Event),
-    /// It has started, and its networking is like this.
+    /// The container has started, with this networking and PID.
     Launched(Box<ContainerNetworking>, i32),
-    /// The process stops.
+    /// The step was cancelled or has nothing to report.
     Nothing,
 }
 
@@ -50,55 +51,56 @@ struct Driver {
     id: ContainerId,
     owner: Owner,
     machine: Machine,
-    shown: watch::Sender<Shown>,
-    /// Who waits for an answer, and what he wants changed.
-    asked: BTreeMap<Ticket, (Option<Change>, oneshot::Sender<Answer>)>,
-    tickets: Ticket,
+    snapshot: watch::Sender<Snapshot>,
+    /// Requests that await a response, each with its change payload.
+    waiting: BTreeMap<RequestId, (Option<Change>, oneshot::Sender<Response>)>,
+    last_request_id: RequestId,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// What a health check finds, while it goes on.
+    /// Results from the running health check.
     probes: (mpsc::Sender<Event>, mpsc::Receiver<Event>),
-    /// If this process has started it.
+    /// Start time, if this swarmd process started the container.
     started: Option<Instant>,
-    /// Ends with the container's first process.
+    /// Cancelled when the container's main process exits.
     alive: CancellationToken,
 }
 
-/// Starts the loop of a container, whose record is on disk, and puts it on the roster.
+/// Registers a container whose record is on disk and starts its loop.
 pub(crate) fn begin(shared: &Arc<Shared>, machine: Machine, first: Vec<Action>) {
     let id = ContainerId::from(&machine.container().id);
     let (requests, inbox) = mpsc::channel(REQUESTS);
-    let shown = watch::Sender::new(Shown {
+    let snapshot = watch::Sender::new(Snapshot {
         container: Arc::new(machine.container().clone()),
         ends: 0,
         gone: false,
     });
     let entry = Entry {
         requests,
-        shown: shown.subscribe(),
+        snapshot: snapshot.subscribe(),
     };
     let driver = Driver {
         shared: shared.clone(),
         owner: owner(machine.container()),
         id: id.clone(),
         machine,
-        shown,
-        asked: BTreeMap::new(),
-        tickets: 0,
+        snapshot,
+        waiting: BTreeMap::new(),
+        last_request_id: 0,
         steps: FuturesUnordered::new(),
         probes: mpsc::channel(1),
         started: None,
         alive: shared.cancel.child_token(),
     };
     let span = tracing::info_span!("container", %id);
-    shared.roster.add(id, entry);
+    shared.registry.add(id, entry);
     shared
         .loops
         .spawn(driver.run(inbox, first).instrument(span));
 }
 
 impl Driver {
-    /// Drives the container. A panic ends it with a reason, and the loop goes on, so that it can be started or removed.
-    async fn run(mut self, mut inbox: mpsc::Receiver<Asked>, mut first: Vec<Action>) {
+    /// Drives the container. A panic stops it and records the reason; the loop then continues, so
+    /// that the container can still be started or removed.
+    async fn run(mut self, mut inbox: mpsc::Receiver<PendingRequest>, mut first: Vec<Action>) {
         let mut panics = 0;
         while let Err(reason) = caught(self.drive(&mut inbox, first)).await {
             tracing::error!(reason, "the container's loop has panicked");
@@ -110,15 +112,16 @@ impl Driver {
         }
     }
 
-    /// Cleans up after a panic and returns the next steps. `None` if the container is gone or the process stops.
+    /// Cleans up after a panic and returns the next actions, or `None` if the container is removed
+    /// or swarmd is stopping.
     async fn fail(&mut self, error: ContainerError, earlier_panics: u32) -> Option<Vec<Action>> {
         self.steps.clear();
         self.alive.cancel();
-        for (_, waiting) in std::mem::take(&mut self.asked).into_values() {
+        for (_, waiting) in std::mem::take(&mut self.waiting).into_values() {
             let _ = waiting.send(Err(error.clone()));
         }
         if self.machine.is_gone() {
-            self.shared.roster.remove(&self.id);
+            self.shared.registry.remove(&self.id);
             return None;
         }
         let shared = self.shared.clone();
@@ -130,26 +133,26 @@ impl Driver {
         if let Err(reason) = caught(steps::release(&shared, &self.owner, &self.id)).await {
             tracing::error!(
                 reason,
-                "the container's sandbox and volumes are not released"
+                "cannot release the container's sandbox and volumes"
             );
         }
-        forget(self.machine.networking_mut());
+        clear_sandbox(self.machine.networking_mut());
         let (container, now) = (self.machine.container().clone(), SystemTime::now().into());
         let (machine, actions) = Machine::after_panic(container, exit, error, now);
         self.machine = machine;
         Some(actions)
     }
 
-    async fn drive(&mut self, inbox: &mut mpsc::Receiver<Asked>, first: Vec<Action>) {
+    async fn drive(&mut self, inbox: &mut mpsc::Receiver<PendingRequest>, first: Vec<Action>) {
         let cancel = self.shared.cancel.clone();
         self.settle(first).await;
         while !self.machine.is_gone() {
             let done = tokio::select! {
                 Some(done) = self.steps.next() => done,
                 Some(event) = self.probes.1.recv() => Done::Event(event),
-                asked = inbox.recv() => match asked {
-                    Some(asked) => Done::Event(self.take(asked)),
-                    // The roster has forgotten it.
+                pending = inbox.recv() => match pending {
+                    Some(pending) => Done::Event(self.take(pending)),
+                    // The container is no longer in the registry.
                     None => break,
                 },
                 () = cancel.cancelled() => break,
@@ -159,22 +162,22 @@ impl Driver {
         if self.machine.is_gone() {
             return;
         }
-        // What a step has done meanwhile is written down still.
+        // Persist the results of the steps that are still in flight.
         let finish = async {
             while let Some(done) = self.steps.next().await {
                 self.on(done).await;
             }
         };
-        if tokio::time::timeout(FINISH_MAX, finish).await.is_err() {
-            tracing::warn!("steps in flight are left to the next start");
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+            tracing::warn!("steps did not finish before shutdown; the next start resumes them");
         }
     }
 
-    fn take(&mut self, asked: Asked) -> Event {
-        self.tickets += 1;
-        self.asked
-            .insert(self.tickets, (asked.change, asked.answer));
-        Event::Asked(self.tickets, asked.request)
+    fn take(&mut self, pending: PendingRequest) -> Event {
+        self.last_request_id += 1;
+        self.waiting
+            .insert(self.last_request_id, (pending.change, pending.response));
+        Event::Request(self.last_request_id, pending.request)
     }
 
     async fn on(&mut self, done: Done) {
@@ -193,52 +196,52 @@ impl Driver {
         };
         match &event {
             Event::Exited { .. } => self.alive.cancel(),
-            Event::Released => forget(self.machine.networking_mut()),
+            Event::Released => clear_sandbox(self.machine.networking_mut()),
             _ => {}
         }
         let actions = self.machine.on(event);
         self.settle(actions).await;
     }
 
-    /// Writes down what has changed, then performs the actions.
+    /// Persists the record if it has changed, then performs the actions.
     async fn settle(&mut self, actions: Vec<Action>) {
         let mut unsaved = None;
-        let before = self.shown.borrow().container.clone();
+        let before = self.snapshot.borrow().container.clone();
         let container = &self.machine.container().clone();
         if self.machine.is_gone() {
-            self.shared.roster.remove(&self.id);
+            self.shared.registry.remove(&self.id);
             self.shared.execs.forget(&self.id);
         } else if *before != *container {
-            if worth_writing(&before, container)
-                && let Err(error) = self.shared.kept.write(&self.id, container).await
+            if needs_persisting(&before, container)
+                && let Err(error) = self.shared.store.write(&self.id, container).await
             {
-                tracing::error!(%error, "a container's record is not up to date");
+                tracing::error!(%error, "cannot save the container's record");
                 unsaved = Some(error);
             }
             if before.name != container.name {
-                self.shared.roster.free(&before.name);
+                self.shared.registry.free(&before.name);
             }
-            tell_networks(&self.shared, &before, container, "connect");
+            emit_endpoint_events(&self.shared, &before, container, "connect");
         }
         let ended = actions
             .iter()
-            .any(|action| matches!(action, Action::Tell(Happened::Die { .. })));
-        self.shown.send_modify(|shown| {
-            shown.container = Arc::new(self.machine.container().clone());
-            shown.ends += u64::from(ended);
-            shown.gone = self.machine.is_gone();
+            .any(|action| matches!(action, Action::Emit(LifecycleEvent::Die { .. })));
+        self.snapshot.send_modify(|snapshot| {
+            snapshot.container = Arc::new(self.machine.container().clone());
+            snapshot.ends += u64::from(ended);
+            snapshot.gone = self.machine.is_gone();
         });
-        // It has left its networks by its end, so that is told first.
+        // As in Docker, "disconnect" events directly follow the "die" event.
         let mut left = Some(&before);
         for action in actions {
-            let died = matches!(action, Action::Tell(Happened::Die { .. }));
+            let died = matches!(action, Action::Emit(LifecycleEvent::Die { .. }));
             self.perform(action, unsaved.as_ref());
             if let Some(before) = left.take_if(|_| died) {
-                tell_networks(&self.shared, before, container, "disconnect");
+                emit_endpoint_events(&self.shared, before, container, "disconnect");
             }
         }
         if let Some(before) = left {
-            tell_networks(&self.shared, before, container, "disconnect");
+            emit_endpoint_events(&self.shared, before, container, "disconnect");
         }
     }
 
@@ -247,17 +250,17 @@ impl Driver {
         let (cancel, alive) = (self.shared.cancel.clone(), self.alive.clone());
         let container = self.machine.container().clone();
         match action {
-            Action::Answer(ticket, answer) => {
-                let answer = match unsaved {
-                    Some(error) if answer.is_ok() => Err(error.clone()),
-                    _ => answer,
+            Action::Respond(request_id, response) => {
+                let response = match unsaved {
+                    Some(error) if response.is_ok() => Err(error.clone()),
+                    _ => response,
                 };
-                if let Some((_, waiting)) = self.asked.remove(&ticket) {
-                    // Who has gone needs no answer.
-                    let _ = waiting.send(answer);
+                if let Some((_, waiting)) = self.waiting.remove(&request_id) {
+                    // The client may have disconnected.
+                    let _ = waiting.send(response);
                 }
             }
-            Action::Tell(happened) => tell(&shared, &container, happened),
+            Action::Emit(event) => emit(&shared, &container, event),
             Action::Launch => self.step(async move {
                 match steps::launch(&shared, &container).await {
                     Ok((networking, pid)) => Done::Launched(Box::new(networking), pid),
@@ -283,9 +286,9 @@ impl Driver {
                 });
             }
             Action::CheckHealth => {
-                let (shown, say) = (self.shown.subscribe(), self.probes.0.clone());
+                let (snapshot, events) = (self.snapshot.subscribe(), self.probes.0.clone());
                 self.step(async move {
-                    let check = health::watch(&*shared.runtime, &owner, &container, shown, say);
+                    let check = health::watch(&*shared.runtime, &owner, &container, snapshot, events);
                     tokio::select! {
                         () = alive.cancelled() => {}
                         () = check => {}
@@ -295,31 +298,31 @@ impl Driver {
             }
             Action::Stop { how, paused } => self.step(async move {
                 tokio::select! {
-                    // It has ended: its end says so itself.
+                    // The container has exited; the watch step reports that.
                     () = alive.cancelled() => Done::Nothing,
                     error = steps::stop(&shared, &container, how, paused) => Done::Event(Event::StopFailed(error)),
                 }
             }),
-            Action::Signal(ticket, signal) => self.step(async move {
+            Action::Signal(request_id, signal) => self.step(async move {
                 let sent = shared.runtime.kill(&owner, signal).await;
                 let sent = sent.map_err(steps::runtime_error);
-                Done::Event(Event::Signalled(ticket, signal, sent))
+                Done::Event(Event::Signalled(request_id, signal, sent))
             }),
-            Action::Freeze(ticket, frozen) => self.step(async move {
+            Action::Freeze(request_id, frozen) => self.step(async move {
                 let done = match frozen {
                     true => shared.runtime.pause(&owner).await,
                     false => shared.runtime.unpause(&owner).await,
                 };
-                Done::Event(Event::Frozen(ticket, frozen, done.map_err(steps::runtime_error)))
+                Done::Event(Event::Frozen(request_id, frozen, done.map_err(steps::runtime_error)))
             }),
-            Action::Change(ticket) => {
-                let wanted = self.asked.get_mut(&ticket).and_then(|(change, _)| change.take());
+            Action::Change(request_id) => {
+                let wanted = self.waiting.get_mut(&request_id).and_then(|(change, _)| change.take());
                 self.step(async move {
                     let changed = match wanted {
                         Some(wanted) => change(&shared, container, wanted).await.map(Box::new),
                         None => Ok(Box::new(container)),
                     };
-                    Done::Event(Event::Changed(ticket, changed))
+                    Done::Event(Event::Changed(request_id, changed))
                 });
             }
             Action::Release => self.step(async move {
@@ -347,8 +350,9 @@ impl Driver {
     }
 }
 
-/// The results of health checks alone are not: they come all the time, and mean nothing after a restart.
-fn worth_writing(before: &Container, now: &Container) -> bool {
+/// Whether the change must be persisted. Health check results alone are not: they are frequent and
+/// meaningless after a restart.
+fn needs_persisting(before: &Container, now: &Container) -> bool {
     let without_results = |container: &Container| {
         let mut container = container.clone();
         if let Some(progress) = &mut container.progress {
@@ -360,8 +364,9 @@ fn worth_writing(before: &Container, now: &Container) -> bool {
     without_results(before) != without_results(now)
 }
 
-/// Says on which networks it is now ("connect"), or on which no more ("disconnect").
-fn tell_networks(shared: &Shared, before: &Container, now: &Container, action: &str) {
+/// Emits `action` for each network that the container has joined ("connect") or left
+/// ("disconnect").
+fn emit_endpoint_events(shared: &Shared, before: &Container, now: &Container, action: &str) {
     let places = |container: &Container| {
         let networking = container.networking.clone().unwrap_or_default();
         let mut places = networking.endpoints;
@@ -376,29 +381,29 @@ fn tell_networks(shared: &Shared, before: &Container, now: &Container, action: &
     for place in places {
         let stays = |other: &ContainerEndpoint| other.network_id == place.network_id;
         if !others.iter().any(stays) {
-            shared.tell_network(now, action, place);
+            shared.emit_endpoint_event(now, action, place);
         }
     }
 }
 
-fn tell(shared: &Shared, container: &Container, happened: Happened) {
+fn emit(shared: &Shared, container: &Container, event: LifecycleEvent) {
     let seconds = |ran: Duration| ran.as_secs().to_string();
-    match happened {
-        Happened::Start => shared.tell(container, "start", &[]),
-        Happened::Restart => shared.tell(container, "restart", &[]),
-        Happened::Kill(signal) => shared.tell(container, "kill", &[("signal", signal.to_string())]),
-        Happened::Oom => shared.tell(container, "oom", &[]),
-        Happened::Die { code, ran } => {
+    match event {
+        LifecycleEvent::Start => shared.emit(container, "start", &[]),
+        LifecycleEvent::Restart => shared.emit(container, "restart", &[]),
+        LifecycleEvent::Kill(signal) => shared.emit(container, "kill", &[("signal", signal.to_string())]),
+        LifecycleEvent::Oom => shared.emit(container, "oom", &[]),
+        LifecycleEvent::Die { code, ran } => {
             let more = [
                 ("exitCode", code.to_string()),
                 ("execDuration", seconds(ran)),
             ];
-            shared.tell(container, "die", &more);
+            shared.emit(container, "die", &more);
         }
-        Happened::Stop => shared.tell(container, "stop", &[]),
-        Happened::Pause => shared.tell(container, "pause", &[]),
-        Happened::Unpause => shared.tell(container, "unpause", &[]),
-        Happened::Health(health) => shared.tell(container, format!("health_status: {health}"), &[]),
-        Happened::Destroy => shared.tell(container, "destroy", &[]),
+        LifecycleEvent::Stop => shared.emit(container, "stop", &[]),
+        LifecycleEvent::Pause => shared.emit(container, "pause", &[]),
+        LifecycleEvent::Unpause => shared.emit(container, "unpause", &[]),
+        LifecycleEvent::Health(health) => shared.emit(container, format!("health_status: {health}"), &[]),
+        LifecycleEvent::Destroy => shared.emit(container, "destroy", &[]),
     }
 }

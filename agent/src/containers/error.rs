@@ -1,15 +1,15 @@
-//! Why a request about containers, volumes or networks of this node is not done, in Docker's words.
+//! Errors from requests about this node's containers, volumes and networks, worded as in Docker.
 
-/// Whose fault it is, and with that what a client may do.
+/// The class of an error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// The request makes no sense: 400.
+    /// Invalid request: 400.
     Invalid,
-    /// It is not allowed: 403.
+    /// Operation not allowed: 403.
     Forbidden,
-    /// There is no such thing here: 404.
+    /// Object not found: 404.
     NotFound,
-    /// Not in the state that the thing is in: 409.
+    /// The object's state does not allow the operation: 409.
     Conflict,
     /// Try again later: 503.
     Unavailable,
@@ -17,13 +17,13 @@ pub enum ErrorKind {
     Failed,
 }
 
-/// An error with the sentence that a person reads.
+/// An error with its class and user-facing message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ContainerError {
-    /// For programs.
+    /// The error's class.
     pub kind: ErrorKind,
-    /// For people, in the words that they know from Docker.
+    /// The message, worded as in Docker.
     pub message: String,
 }
 

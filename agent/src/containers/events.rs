@@ -1,4 +1,4 @@
-//! What has happened on this node, for `docker events`.
+//! The node's event log, for `docker events`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-/// Events that are remembered for who asks for earlier ones: as many as with Docker.
+/// Number of past events retained, as in Docker.
 const HISTORY: usize = 256;
-/// Events that a slow listener may be behind. One that is further behind misses some, and is told so.
-const BEHIND: usize = 1024;
+/// Number of events that a subscriber may lag. Beyond that it misses events and gets a lag error.
+const LAG_MAX: usize = 1024;
 
-/// What an event is about.
+/// The type of object that an event is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventKind {
     /// A container.
@@ -26,7 +26,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// In Docker's words: "container".
+    /// Returns Docker's name for the type, such as "container".
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -38,30 +38,30 @@ impl EventKind {
     }
 }
 
-/// Something that has happened.
+/// A Docker event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// What it is about.
+    /// The object's type.
     pub kind: EventKind,
-    /// "start", "exec_start: ls".
+    /// The action, such as "start" or "exec_start: ls".
     pub action: String,
-    /// `docker_id`, or name of an image or volume.
+    /// The object's `docker_id`, or the name of an image or volume.
     pub actor: String,
-    /// "name", "image", "exitCode" and the like, and a container's labels.
+    /// Attributes such as "name", "image" and "exitCode", and a container's labels.
     pub attributes: BTreeMap<String, String>,
     /// Nanoseconds since 1970.
     pub time_nanos: i64,
 }
 
-/// Earlier events, oldest first, and those to come.
+/// A subscription: past events and a receiver for new ones.
 pub struct Events {
-    /// The last 256 at most.
+    /// Up to 256 past events, oldest first.
     pub past: Vec<Arc<Event>>,
-    /// None is missing between `past` and these.
+    /// New events, which follow `past` without a gap.
     pub next: broadcast::Receiver<Arc<Event>>,
 }
 
-/// Tells all who listen.
+/// Retains recent events and broadcasts new ones.
 pub(crate) struct EventLog {
     past: Mutex<VecDeque<Arc<Event>>>,
     sender: broadcast::Sender<Arc<Event>>,
@@ -71,14 +71,14 @@ impl Default for EventLog {
     fn default() -> Self {
         Self {
             past: Mutex::default(),
-            sender: broadcast::Sender::new(BEHIND),
+            sender: broadcast::Sender::new(LAG_MAX),
         }
     }
 }
 
 impl EventLog {
-    /// Something has happened just now.
-    pub fn tell(
+    /// Records and broadcasts an event with the current time.
+    pub fn emit(
         &self,
         kind: EventKind,
         action: impl Into<String>,
@@ -88,7 +88,7 @@ impl EventLog {
         let mut past = self.past.lock();
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = i64::try_from(now.unwrap_or_default().as_nanos()).unwrap_or(i64::MAX);
-        // Listeners take the time of the last event as where to go on: no two have the same.
+        // Clients resume from the last event's timestamp, so timestamps must be unique.
         let time_nanos = past.back().map_or(now, |last| now.max(last.time_nanos + 1));
         let event = Arc::new(Event {
             kind,
@@ -101,11 +101,11 @@ impl EventLog {
             past.pop_front();
         }
         past.push_back(event.clone());
-        // Fails when nobody listens.
+        // Fails if there are no subscribers.
         let _ = self.sender.send(event);
     }
 
-    /// The past and the future, without a gap.
+    /// Subscribes to past and new events, without a gap between them.
     pub fn listen(&self) -> Events {
         let past = self.past.lock();
         Events {
@@ -123,12 +123,12 @@ mod tests {
     fn no_event_is_missing_between_past_and_future() {
         let log = EventLog::default();
         for n in 0..HISTORY + 10 {
-            log.tell(EventKind::Volume, format!("{n}"), "v", BTreeMap::new());
+            log.emit(EventKind::Volume, format!("{n}"), "v", BTreeMap::new());
         }
         let mut events = log.listen();
         assert_eq!(events.past.len(), HISTORY);
         assert_eq!(events.past[0].action, "10");
-        log.tell(EventKind::Volume, "next", "v", BTreeMap::new());
+        log.emit(EventKind::Volume, "next", "v", BTreeMap::new());
         let next = events.next.try_recv().unwrap();
         assert_eq!(next.action, "next");
         assert!(next.time_nanos > events.past.last().unwrap().time_nanos);

@@ -1,4 +1,4 @@
-//! Processes that people start in containers. What became of them can be asked for a while after their end.
+//! Exec instances: processes that users start in containers. Ended ones can still be inspected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use super::{ContainerError, ExecView};
 use crate::owner::Owner;
 use crate::runtime::{ExecInput, ExecOutput, ExecSession};
 
-/// Processes that are remembered. Beyond that, the oldest that do not run are forgotten.
-const REMEMBERED: usize = 2048;
-/// Pieces on their way to and from a client.
+/// Number of exec instances retained. Beyond that, the oldest that is not running is evicted.
+const RETAINED_MAX: usize = 2048;
+/// Capacity, in chunks, of the queues to and from a client.
 const QUEUE: usize = 4;
 
-/// For a process to begin that somebody wants to resize. Docker waits as long.
-const START_MAX: Duration = Duration::from_secs(10);
+/// How long a resize request waits for the process to start, as in Docker.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One of them.
+/// An exec instance.
 #[derive(Clone)]
 pub(crate) struct Exec {
     pub owner: Owner,
     pub new: NewExec,
     pub view: ExecView,
     started: bool,
-    /// Of a process that runs. Whoever resizes the terminal of one that is being started waits for it.
+    /// Input channel of the running process. A resize request during startup waits for it.
     input: watch::Sender<Option<mpsc::Sender<ExecInput>>>,
 }
 
@@ -39,12 +39,12 @@ struct Known {
     order: VecDeque<String>,
 }
 
-/// All of them.
+/// All exec instances of this node.
 #[derive(Clone, Default)]
 pub(crate) struct Execs(Arc<Mutex<Known>>);
 
 impl Execs {
-    /// Returns its ID.
+    /// Registers an exec instance and returns its ID.
     pub fn add(&self, owner: Owner, container: String, new: NewExec) -> String {
         let id = hex::encode(rand::random::<[u8; 32]>());
         let view = ExecView {
@@ -67,7 +67,7 @@ impl Execs {
         };
         let mut known = self.0.lock();
         let Known { execs, order } = &mut *known;
-        if execs.len() >= REMEMBERED {
+        if execs.len() >= RETAINED_MAX {
             let idle = order
                 .iter()
                 .position(|id| execs.get(id).is_none_or(|exec| !exec.view.running));
@@ -85,7 +85,7 @@ impl Execs {
         found.ok_or_else(|| ContainerError::not_found(format!("No such exec instance: {id}")))
     }
 
-    /// It is started now, by one client only.
+    /// Marks the instance as started. Only the first caller succeeds.
     pub fn claim(&self, id: &str) -> Result<Exec, ContainerError> {
         let mut known = self.0.lock();
         let exec = known.execs.get_mut(id);
@@ -102,7 +102,7 @@ impl Execs {
         Ok(exec.clone())
     }
 
-    /// Of one container, that are not over.
+    /// Returns the IDs of the container's exec instances that have not ended.
     pub fn of(&self, container: &str) -> Vec<String> {
         let known = self.0.lock();
         let all = known.order.iter().filter_map(|id| known.execs.get(id));
@@ -111,7 +111,7 @@ impl Execs {
             .collect()
     }
 
-    /// The container is gone.
+    /// Drops the exec instances of a removed container.
     pub fn forget(&self, container: &ContainerId) {
         let mut known = self.0.lock();
         let owner = Owner::Container(container.clone());
@@ -120,7 +120,7 @@ impl Execs {
         order.retain(|id| execs.contains_key(id));
     }
 
-    /// It could not be started, or has ended.
+    /// Records that the process has exited or failed to start.
     pub fn ended(&self, id: &str, code: i32) {
         self.change(id, |exec| {
             (exec.view.running, exec.view.exit_code) = (false, Some(code));
@@ -134,7 +134,8 @@ impl Execs {
         }
     }
 
-    /// Terminal of a process that runs, or is about to: clients resize it as soon as they have asked for its start.
+    /// Resizes the process's terminal. Waits for the start, because clients resize immediately
+    /// after sending the start request.
     pub async fn resize(&self, id: &str, rows: u16, columns: u16) -> Result<(), ContainerError> {
         let not_running = || ContainerError::conflict(format!("exec {id} is not running"));
         let exec = self.get(id)?;
@@ -142,7 +143,7 @@ impl Execs {
             return Err(not_running());
         }
         let mut input = exec.input.subscribe();
-        let started = tokio::time::timeout(START_MAX, input.wait_for(Option::is_some));
+        let started = tokio::time::timeout(START_TIMEOUT, input.wait_for(Option::is_some));
         let input = match started.await {
             Ok(Ok(input)) => input.clone(),
             _ => None,
@@ -152,8 +153,9 @@ impl Execs {
         sent.map_err(|_| not_running())
     }
 
-    /// Puts a process between the runtime and a client that may go at any time. `ended` is told its exit code.
-    pub fn carry(
+    /// Proxies the session, so that the process survives a client disconnect. Calls `ended` with
+    /// the exit code.
+    pub fn proxy(
         &self,
         id: &str,
         session: ExecSession,
@@ -184,19 +186,20 @@ impl Execs {
     }
 }
 
-/// Never ends: output may follow when nobody writes any more.
+/// Forwards client input. Never returns, because output may continue after input has ended.
 async fn pass_input(mut client: mpsc::Receiver<ExecInput>, process: mpsc::Sender<ExecInput>) {
     while let Some(next) = client.recv().await {
         if process.send(next).await.is_err() {
             break;
         }
     }
-    // The client has said its last, or is gone.
+    // The client has closed its input or disconnected.
     let _ = process.send(ExecInput::Close).await;
     std::future::pending().await
 }
 
-/// Until the process has ended, whether the client listens or not. Who hears the exit code finds it when he asks.
+/// Forwards output until the process exits, even without a client. Records the exit code before
+/// sending it, so that an inspect request that follows sees it.
 async fn pass_output(
     mut process: mpsc::Receiver<ExecOutput>,
     client: mpsc::Sender<ExecOutput>,
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_goes_on_without_its_client_and_its_end_is_known() {
+    async fn an_exec_survives_its_client_and_records_its_exit_code() {
         let execs = Execs::default();
         let id = execs.add(
             Owner::Container("c".into()),
@@ -251,7 +254,7 @@ mod tests {
         assert!(execs.claim(&id).is_err());
         let (session, answers, mut commands) = session();
         let (told, end) = tokio::sync::oneshot::channel();
-        drop(execs.carry(&id, session, |code| {
+        drop(execs.proxy(&id, session, |code| {
             let _ = told.send(code);
         }));
         assert!(execs.get(&id).unwrap().view.running);
@@ -269,14 +272,14 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_are_forgotten() {
+    fn the_oldest_execs_are_evicted() {
         let execs = Execs::default();
         let add = || execs.add(Owner::Node, String::new(), NewExec::default());
         let first = add();
-        for _ in 0..REMEMBERED {
+        for _ in 0..RETAINED_MAX {
             add();
         }
         assert!(execs.get(&first).is_err());
-        assert_eq!(execs.0.lock().execs.len(), REMEMBERED);
+        assert_eq!(execs.0.lock().execs.len(), RETAINED_MAX);
     }
 }

@@ -1,6 +1,6 @@
-//! The handle: every request about containers, volumes and networks of this node.
+//! [`Containers`], the API for this node's containers, volumes and networks.
 
-mod inside;
+mod runtime_ops;
 mod resources;
 
 use std::collections::BTreeMap;
@@ -17,15 +17,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::adopt::adopt;
-use super::asked::Asked;
+use super::pending_request::PendingRequest;
 use super::create::create;
 use super::events::EventLog;
 use super::execs::Execs;
-use super::kept::Kept;
-use super::machine::{Ending, Request};
+use super::store::RecordStore;
+use super::machine::{StopParams, Request};
 use super::networks::Networks;
 use super::request::Change;
-use super::roster::{Roster, Shown};
+use super::registry::{Registry, Snapshot};
 use super::sandbox::stop_grace;
 use super::shared::Shared;
 use super::steps::runtime_error;
@@ -39,45 +39,46 @@ use crate::network::Dataplane;
 use crate::runtime::parse_signal;
 use crate::runtime::people::Images;
 use crate::runtime::personal::PersonalRuntime;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 use crate::tasks::driver::watch_exit;
 
-/// The longest grace period: for ever, to people.
+/// Upper bound of a grace period; stands in for "wait forever".
 const GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// What the containers of a node stand on.
+/// Configuration and dependencies of [`Containers`].
 #[derive(Clone)]
 pub struct ContainersConfig {
-    /// `containers` and `volumes` are kept below it.
+    /// Data directory, which holds the `containers` and `volumes` subdirectories.
     pub data_dir: PathBuf,
-    /// Containers.
+    /// Container runtime.
     pub runtime: Arc<dyn PersonalRuntime>,
-    /// Images.
+    /// Image service.
     pub images: Arc<dyn Images>,
-    /// Networks.
+    /// Network data plane.
     pub dataplane: Arc<dyn Dataplane>,
-    /// The cluster's networks, while the node is in a swarm.
+    /// Attachments to cluster networks, available while the node is in a swarm.
     pub attachments: Attachments,
-    /// What `data_dir` is on.
+    /// The file system that holds `data_dir`.
     pub disk: Arc<dyn Disk>,
-    /// Where the disk is waited for.
+    /// Threads for blocking disk I/O.
     pub threads: Threads,
 }
 
-/// All containers of this node. Clones are one and the same.
+/// All containers of this node. Clones share state.
 ///
-/// `reference` is a container's name (also with a slash before it), its `docker_id`, a unique prefix of that, or our own ID.
-/// Containers of tasks are found, too; what would change them is refused where the managers decide.
+/// A `reference` is a container's name (optionally with a leading slash), its `docker_id`, a unique
+/// prefix of that, or its internal ID. References also match task containers, but changes that are
+/// up to the managers are rejected for those.
 #[derive(Clone)]
 pub struct Containers(Arc<Shared>);
 
 type Result<T> = std::result::Result<T, ContainerError>;
 
 impl Containers {
-    /// Reads what is kept, and goes on with it.
+    /// Loads the stored records and adopts their containers.
     ///
     /// # Errors
-    /// What is on disk cannot be read; the error names the file.
+    /// Fails if a record cannot be read; the error names the file.
     pub async fn open(config: ContainersConfig) -> Result<Self> {
         let ContainersConfig {
             data_dir,
@@ -90,18 +91,18 @@ impl Containers {
         } = config;
         let records = data_dir.join("containers");
         let open = |kind: &str| records.join(kind);
-        let (kept, containers) = Kept::open(open("containers"), disk.clone(), threads).await?;
-        let (kept_volumes, volumes) = Kept::open(open("volumes"), disk.clone(), threads).await?;
-        let (kept_networks, networks) = Kept::open(open("networks"), disk, threads).await?;
+        let (store, containers) = RecordStore::open(open("containers"), disk.clone(), threads).await?;
+        let (volume_store, volumes) = RecordStore::open(open("volumes"), disk.clone(), threads).await?;
+        let (network_store, networks) = RecordStore::open(open("networks"), disk, threads).await?;
         let shared = Arc::new(Shared {
-            volumes: Volumes::new(data_dir.join("volumes"), kept_volumes, volumes),
-            networks: Networks::new(dataplane.clone(), kept_networks, networks),
+            volumes: Volumes::new(data_dir.join("volumes"), volume_store, volumes),
+            networks: Networks::new(dataplane.clone(), network_store, networks),
             runtime,
             images,
             dataplane,
             attachments,
-            kept,
-            roster: Roster::default(),
+            store,
+            registry: Registry::default(),
             execs: Execs::default(),
             events: EventLog::default(),
             mounted_by_runtime: Default::default(),
@@ -120,10 +121,10 @@ impl Containers {
 
     // Containers.
 
-    /// All containers, tasks' too, the newest first.
+    /// Lists all containers, including those of tasks, newest first.
     #[must_use]
     pub fn list(&self) -> Vec<ContainerView> {
-        let mut all = self.0.roster.all();
+        let mut all = self.0.registry.all();
         let age = |view: &ContainerView| {
             let created = view.container.created_at.unwrap_or_default();
             std::cmp::Reverse((created.seconds, created.nanos))
@@ -132,36 +133,37 @@ impl Containers {
         all
     }
 
-    /// One of them.
+    /// Finds a container.
     ///
     /// # Errors
-    /// "No such container: x", or several begin like that.
+    /// Fails if the reference matches no container or is an ambiguous prefix.
     pub fn find(&self, reference: &str) -> Result<ContainerView> {
-        self.0.roster.find(reference)
+        self.0.registry.find(reference)
     }
 
-    /// Makes a container of an image that is on this node; does not start it.
+    /// Creates a container from a local image, without starting it.
     ///
     /// # Errors
-    /// "No such image: x" (NotFound: clients pull it then), the name is taken, or something makes no sense.
+    /// Fails if the image is missing (`NotFound`, which makes clients pull it), the name is taken,
+    /// or the configuration is invalid.
     pub async fn create(&self, wanted: NewContainer) -> Result<ContainerView> {
         let shared = self.0.clone();
-        whole(async move { create(&shared, wanted).await }).await
+        uncancellable(async move { create(&shared, wanted).await }).await
     }
 
-    /// Starts it. False: it runs already.
+    /// Starts a container. Returns false if it was already running.
     ///
     /// # Errors
-    /// Why it cannot be started: Docker's sentences, with which clients exit with 125 to 127.
+    /// Fails with Docker's messages, from which clients derive exit codes 125 to 127.
     pub async fn start(&self, reference: &str) -> Result<bool> {
-        let view = self.own(reference, "start")?;
-        self.ask(reference, &view, Request::Start, None).await
+        let view = self.standalone(reference, "start")?;
+        self.send_request(reference, &view, Request::Start, None).await
     }
 
-    /// Returns when it has ended. False: it did not run.
+    /// Stops a container and waits for its exit. Returns false if it was not running.
     ///
     /// # Errors
-    /// There is none, or it does not end.
+    /// Fails if the container does not exist or does not exit.
     pub async fn stop(&self, reference: &str, how: StopOptions) -> Result<bool> {
         let view = self.find(reference)?;
         let how = ending(how)?;
@@ -173,28 +175,28 @@ impl Containers {
             let stopped = self.0.runtime.stop(&view.owner, grace).await;
             return stopped.map(|_| true).map_err(runtime_error);
         }
-        self.ask(reference, &view, Request::Stop(how), None).await
+        self.send_request(reference, &view, Request::Stop(how), None).await
     }
 
-    /// Stops it if it runs, and starts it.
+    /// Stops a container if it is running, then starts it.
     ///
     /// # Errors
-    /// As [`Self::stop`] and [`Self::start`].
+    /// Fails like [`Self::stop`] and [`Self::start`].
     pub async fn restart(&self, reference: &str, how: StopOptions) -> Result<()> {
-        let view = self.own(reference, "restart")?;
+        let view = self.standalone(reference, "restart")?;
         let how = ending(how)?;
-        self.ask(reference, &view, Request::Restart(how), None)
+        self.send_request(reference, &view, Request::Restart(how), None)
             .await
             .map(drop)
     }
 
-    /// Sends a signal ("KILL", "SIGHUP", "9"; empty = SIGKILL). After SIGKILL, returns when it has ended.
+    /// Sends a signal ("KILL", "SIGHUP", "9"; empty = SIGKILL). After SIGKILL, waits for the exit.
     ///
     /// # Errors
-    /// It does not run, or there is no such signal.
+    /// Fails if the container is not running or the signal is unknown.
     pub async fn kill(&self, reference: &str, signal: &str) -> Result<()> {
         let view = self.find(reference);
-        let view = view.map_err(|error| about("cannot kill container:", reference, ": ", error))?;
+        let view = view.map_err(|error| with_context("cannot kill container:", reference, ": ", error))?;
         let signal = match signal {
             "" => libc::SIGKILL,
             signal => number_of(signal)?,
@@ -207,41 +209,41 @@ impl Containers {
                 .await
                 .map_err(runtime_error),
             None => self
-                .ask(reference, &view, Request::Kill(signal), None)
+                .send_request(reference, &view, Request::Kill(signal), None)
                 .await
                 .map(drop),
         };
-        killed.map_err(|error| about("cannot kill container:", reference, ": ", error))
+        killed.map_err(|error| with_context("cannot kill container:", reference, ": ", error))
     }
 
-    /// Freezes all of its processes.
+    /// Freezes all processes of a container.
     ///
     /// # Errors
-    /// It does not run, or is paused already.
+    /// Fails if the container is not running or is already paused.
     pub async fn pause(&self, reference: &str) -> Result<()> {
-        let view = self.own(reference, "pause")?;
-        self.ask(reference, &view, Request::Pause, None)
+        let view = self.standalone(reference, "pause")?;
+        self.send_request(reference, &view, Request::Pause, None)
             .await
             .map(drop)
     }
 
-    /// Lets them go on.
+    /// Resumes a paused container.
     ///
     /// # Errors
-    /// It is not paused.
+    /// Fails if the container is not paused.
     pub async fn unpause(&self, reference: &str) -> Result<()> {
-        let view = self.own(reference, "unpause")?;
-        self.ask(reference, &view, Request::Unpause, None)
+        let view = self.standalone(reference, "unpause")?;
+        self.send_request(reference, &view, Request::Unpause, None)
             .await
             .map(drop)
     }
 
-    /// Gives it another name.
+    /// Renames a container.
     ///
     /// # Errors
-    /// The name is taken, or no name.
+    /// Fails if the name is taken or invalid.
     pub async fn rename(&self, reference: &str, name: &str) -> Result<()> {
-        let view = self.own(reference, "rename")?;
+        let view = self.standalone(reference, "rename")?;
         let name = name.strip_prefix('/').unwrap_or(name);
         if name.is_empty() {
             let text = "Neither old nor new names may be empty";
@@ -252,37 +254,37 @@ impl Containers {
             return Err(ContainerError::invalid(text));
         }
         let id = ContainerId::from(&view.container.id);
-        let name = self.0.roster.reserve(name, &id);
+        let name = self.0.registry.reserve(name, &id);
         let name =
-            name.map_err(|error| about("Error when allocating new name", "", ": ", error))?;
+            name.map_err(|error| with_context("Error when allocating new name", "", ": ", error))?;
         let change = Change::Rename(name.clone());
         let renamed = self.change(reference, &view, change).await;
         if renamed.is_err() {
-            self.0.roster.free(&name);
+            self.0.registry.free(&name);
         }
         renamed
     }
 
-    /// Changes its limits and its restart rule, also while it runs.
+    /// Updates a container's limits and restart policy, even while it is running.
     ///
     /// # Errors
-    /// A value makes no sense: nothing is changed.
+    /// Fails without changing anything if a value is invalid.
     pub async fn update(&self, reference: &str, change: UpdateContainer) -> Result<()> {
-        let view = self.own(reference, "update")?;
+        let view = self.standalone(reference, "update")?;
         self.change(reference, &view, Change::Update(change)).await
     }
 
-    /// Removes it; returns when nothing is left.
+    /// Removes a container and waits for the removal to finish.
     ///
     /// # Errors
-    /// It runs, and `force` is not given.
+    /// Fails if the container is running and `force` is not set.
     pub async fn remove(&self, reference: &str, how: Remove) -> Result<()> {
         let view = self.find(reference)?;
         let removed = match &view.task {
             Some(_) if !how.force => Err(ContainerError::conflict(
                 "it belongs to a service: remove or scale the service, or force remove to have the task replaced",
             )),
-            // Its manager replaces it, and this node removes what is left.
+            // The manager replaces the killed task, and the agent removes its container.
             Some(_) => self
                 .0
                 .runtime
@@ -290,12 +292,12 @@ impl Containers {
                 .await
                 .map_err(runtime_error),
             None => self
-                .ask(reference, &view, Request::Remove(how), None)
+                .send_request(reference, &view, Request::Remove(how), None)
                 .await
                 .map(drop),
         };
         removed.map_err(|error| match error.kind {
-            ErrorKind::Conflict if !error.message.starts_with("removal of") => about(
+            ErrorKind::Conflict if !error.message.starts_with("removal of") => with_context(
                 "cannot remove container",
                 &format!("{reference:?}"),
                 ": ",
@@ -305,11 +307,12 @@ impl Containers {
         })
     }
 
-    /// Returns as soon as nothing that happens from now on is missed (a client is told then that it may start the container);
-    /// the future ends when it has happened.
+    /// Returns a future that resolves when the container meets the condition `until`.
+    ///
+    /// No event after this call is missed, so the client may start the container once it returns.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub fn wait(&self, reference: &str, until: WaitUntil) -> Result<BoxFuture<'static, Ended>> {
         let view = self.find(reference)?;
         let code = |container: &Container| {
@@ -318,7 +321,7 @@ impl Containers {
                 .as_ref()
                 .map_or(0, |progress| progress.exit_code)
         };
-        let Some(entry) = self.0.roster.entry(&ContainerId::from(&view.container.id)) else {
+        let Some(entry) = self.0.registry.entry(&ContainerId::from(&view.container.id)) else {
             if view.task.is_none() {
                 return Err(missing(reference));
             }
@@ -331,28 +334,28 @@ impl Containers {
                 }
             }));
         };
-        let mut shown = entry.shown;
-        let ends = shown.borrow().ends;
+        let mut snapshot = entry.snapshot;
+        let ends = snapshot.borrow().ends;
         Ok(Box::pin(async move {
-            let runs = |shown: &Shown| {
-                let progress = shown.container.progress.as_ref();
+            let runs = |snapshot: &Snapshot| {
+                let progress = snapshot.container.progress.as_ref();
                 let phase = progress.map_or(ContainerPhase::Created, ContainerProgress::phase);
                 !matches!(
                     phase,
                     ContainerPhase::Created | ContainerPhase::Exited | ContainerPhase::Dead
                 )
             };
-            let happened = |shown: &Shown| {
-                shown.gone
+            let happened = |snapshot: &Snapshot| {
+                snapshot.gone
                     || match until {
-                        WaitUntil::NotRunning => shown.ends > ends || !runs(shown),
-                        WaitUntil::NextExit => shown.ends > ends,
+                        WaitUntil::NotRunning => snapshot.ends > ends || !runs(snapshot),
+                        WaitUntil::NextExit => snapshot.ends > ends,
                         WaitUntil::Removed => false,
                     }
             };
-            match shown.wait_for(happened).await {
-                Ok(shown) => Ended {
-                    code: code(&shown.container),
+            match snapshot.wait_for(happened).await {
+                Ok(snapshot) => Ended {
+                    code: code(&snapshot.container),
                     error: String::new(),
                 },
                 Err(_) => Ended {
@@ -363,10 +366,10 @@ impl Containers {
         }))
     }
 
-    /// Removes containers that do not run and that `chosen` says yes to.
+    /// Removes the stopped standalone containers for which `chosen` returns true.
     ///
     /// # Errors
-    /// One cannot be removed.
+    /// Fails if a container cannot be removed.
     pub async fn prune(
         &self,
         chosen: impl Fn(&ContainerView) -> bool + Send + Sync,
@@ -387,7 +390,7 @@ impl Containers {
                 .await
                 .map_or(0, |(own, _)| own);
             match self
-                .ask(
+                .send_request(
                     &view.docker_id,
                     &view,
                     Request::Remove(Remove::default()),
@@ -399,7 +402,7 @@ impl Containers {
                     pruned.removed.push(view.docker_id);
                     pruned.reclaimed += size;
                 }
-                // Somebody has started or removed it meanwhile.
+                // Another request has started or removed it meanwhile.
                 Err(error) if matches!(error.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {}
                 Err(error) => return Err(error),
             }
@@ -409,53 +412,53 @@ impl Containers {
 
     // Events.
 
-    /// What has happened lately, and what happens from now on.
+    /// Subscribes to recent and future events.
     #[must_use]
     pub fn events(&self) -> Events {
         self.0.events.listen()
     }
 
-    /// Tells all who listen of something that was not done through this handle: "pull" of an image.
-    pub fn tell(
+    /// Emits an event for an operation performed elsewhere, such as an image pull.
+    pub fn emit(
         &self,
         kind: EventKind,
         action: &str,
         actor: &str,
         attributes: BTreeMap<String, String>,
     ) {
-        self.0.events.tell(kind, action, actor, attributes);
+        self.0.events.emit(kind, action, actor, attributes);
     }
 
     // The node.
 
-    /// Tasks' containers are listed and found, too, from now on.
+    /// Sets the source of tasks, so that listings and lookups include their containers.
     pub fn show_tasks(&self, tasks: impl Fn() -> Vec<TaskView> + Send + Sync + 'static) {
-        self.0.roster.show_tasks(Arc::new(tasks));
+        self.0.registry.show_tasks(Arc::new(tasks));
     }
 
     pub(super) fn shared(&self) -> &Shared {
         &self.0
     }
 
-    /// Ends all loops. Containers go on, and the next process finds them.
+    /// Stops all loops. Containers keep running, and the next swarmd process adopts them.
     pub async fn close(&self) {
         self.0.cancel.cancel();
         self.0.loops.close();
         self.0.loops.wait().await;
     }
 
-    /// A person's own container; what cannot be done with one of a task is refused.
-    fn own(&self, reference: &str, verb: &str) -> Result<ContainerView> {
+    /// Finds a standalone container. Rejects the operation `verb` for a task's container.
+    fn standalone(&self, reference: &str, verb: &str) -> Result<ContainerView> {
         let view = self.find(reference)?;
         match view.task {
             None => Ok(view),
             Some(_) => Err(ContainerError::conflict(format!(
-                "cannot {verb} container {reference}: it belongs to a service, whose managers decide on it"
+                "cannot {verb} container {reference}: it belongs to a service; update the service instead"
             ))),
         }
     }
 
-    /// One in which something can be done now.
+    /// Finds a running container. A paused container counts as running, except for exec.
     fn running(&self, reference: &str, verb: &str) -> Result<ContainerView> {
         let view = self.find(reference)?;
         let id = &view.docker_id;
@@ -474,38 +477,39 @@ impl Containers {
     }
 
     async fn change(&self, reference: &str, view: &ContainerView, change: Change) -> Result<()> {
-        self.ask(reference, view, Request::Change, Some(change))
+        self.send_request(reference, view, Request::Change, Some(change))
             .await
             .map(drop)
     }
 
-    /// Has the container's loop do something; it is done also if nobody waits any more.
-    async fn ask(
+    /// Sends a request to the container's loop. Once queued, it runs even if the caller is
+    /// cancelled.
+    async fn send_request(
         &self,
         reference: &str,
         view: &ContainerView,
         request: Request,
         change: Option<Change>,
     ) -> Result<bool> {
-        let entry = self.0.roster.entry(&ContainerId::from(&view.container.id));
+        let entry = self.0.registry.entry(&ContainerId::from(&view.container.id));
         let entry = entry.ok_or_else(|| missing(reference))?;
-        let (answer, answered) = oneshot::channel();
-        let asked = Asked {
+        let (response, receiver) = oneshot::channel();
+        let pending = PendingRequest {
             request,
             change,
-            answer,
+            response,
         };
         let lost = || match self.0.cancel.is_cancelled() {
             true => ContainerError::unavailable("swarmd is stopping"),
             false => missing(reference),
         };
-        entry.requests.send(asked).await.map_err(|_| lost())?;
-        answered.await.map_err(|_| lost())?
+        entry.requests.send(pending).await.map_err(|_| lost())?;
+        receiver.await.map_err(|_| lost())?
     }
 }
 
-/// Runs to the end whatever becomes of the caller.
-async fn whole<T: Send + 'static>(
+/// Runs `work` to completion even if the caller is cancelled.
+async fn uncancellable<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let done = tokio::spawn(work).await;
@@ -516,10 +520,10 @@ fn missing(reference: &str) -> ContainerError {
     ContainerError::not_found(format!("No such container: {reference}"))
 }
 
-fn about(what: &str, whom: &str, between: &str, error: ContainerError) -> ContainerError {
+fn with_context(what: &str, subject: &str, between: &str, error: ContainerError) -> ContainerError {
     let ContainerError { kind, message } = error;
-    let space = if whom.is_empty() { "" } else { " " };
-    let message = format!("{what}{space}{whom}{between}{message}");
+    let space = if subject.is_empty() { "" } else { " " };
+    let message = format!("{what}{space}{subject}{between}{message}");
     ContainerError { kind, message }
 }
 
@@ -528,9 +532,9 @@ fn number_of(signal: &str) -> Result<i32> {
     number.ok_or_else(|| ContainerError::invalid(format!("Invalid signal: {signal}")))
 }
 
-fn ending(how: StopOptions) -> Result<Ending> {
+fn ending(how: StopOptions) -> Result<StopParams> {
     let signal = how.signal.filter(|signal| !signal.is_empty());
-    Ok(Ending {
+    Ok(StopParams {
         signal: signal.map(|signal| number_of(&signal)).transpose()?,
         grace: how.grace.map(|grace| grace.min(GRACE_MAX)),
     })

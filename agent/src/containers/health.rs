@@ -1,24 +1,24 @@
-//! Checks a container's health for as long as it runs. What the results mean is decided by [`super::machine`].
+//! Runs a standalone container's health check. [`super::machine`] interprets the results.
 
 use swarm_proto::v1::{Container, ContainerPhase, ContainerProgress};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::machine::Event;
-use super::roster::Shown;
+use super::registry::Snapshot;
 use crate::owner::Owner;
 use crate::runtime::Runtime;
 use crate::tasks::health::{health_check, probe};
 
-/// Ends at once if it has no check; otherwise never.
+/// Sends each result as an event until cancelled. Returns immediately if there is no health check.
 pub(crate) async fn watch(
     runtime: &dyn Runtime,
     owner: &Owner,
     container: &Container,
-    mut shown: watch::Receiver<Shown>,
-    say: mpsc::Sender<Event>,
+    mut snapshot: watch::Receiver<Snapshot>,
+    events: mpsc::Sender<Event>,
 ) {
-    // The image's own check is in the record since the container was made.
+    // The image's health check was copied into the record at creation.
     let spec = container.spec.as_ref();
     let Some(check) = health_check(spec.and_then(|spec| spec.healthcheck.as_ref()), None) else {
         return;
@@ -33,12 +33,12 @@ pub(crate) async fn watch(
             check.interval
         })
         .await;
-        // A paused container answers nothing.
-        let runs = |shown: &Shown| {
-            let progress = shown.container.progress.as_ref();
+        // Do not probe a paused container.
+        let runs = |snapshot: &Snapshot| {
+            let progress = snapshot.container.progress.as_ref();
             progress.map(ContainerProgress::phase) == Some(ContainerPhase::Running)
         };
-        if shown.wait_for(runs).await.is_err() {
+        if snapshot.wait_for(runs).await.is_err() {
             return;
         }
         let counts = passed || begin.elapsed() >= check.start_period;
@@ -49,7 +49,7 @@ pub(crate) async fn watch(
             counts,
             retries: check.retries,
         };
-        if say.send(event).await.is_err() {
+        if events.send(event).await.is_err() {
             return;
         }
     }

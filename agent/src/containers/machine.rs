@@ -1,11 +1,12 @@
-//! Decides the steps of one person's container.
+//! The lifecycle state machine of a standalone container.
 //!
-//! Pure: requests and facts come in as [`Event`]s, steps to perform go out as [`Action`]s; [`super::driver`] performs them.
-//! Knows no clock: who tells of something says when it was.
+//! Pure: requests and step results come in as [`Event`]s, and [`super::driver`] performs the
+//! resulting [`Action`]s. Reads no clock; events carry their timestamps.
 //!
-//! Steps that change what there is (starting, releasing, pausing, connecting, removing) are done one after the other, and
-//! requests that come meanwhile wait in line. Stopping is no such step: while a container takes its time to end, it can be
-//! killed. Each request is answered exactly once, after what it has changed is on disk.
+//! Steps that change resources (start, release, pause, connect, remove) run one at a time, and
+//! requests that arrive meanwhile are queued. Stopping is not such a step, so a container can be
+//! killed during its grace period. Each request gets exactly one response, after its changes are on
+//! disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,50 +22,50 @@ use super::request::Remove;
 use crate::runtime::{ContainerState, Exit, parse_signal};
 use crate::tasks::health::health_check;
 
-/// The first wait before a restart by the rule; doubles each time...
+/// Initial delay before a restart by policy. Doubles with each restart, as in Docker.
 const DELAY: Duration = Duration::from_millis(100);
-/// ...up to this...
+/// Maximum restart delay, as in Docker.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// ...and begins anew after a run of this length. All as with Docker.
-const GOOD_RUN: Duration = Duration::from_secs(10);
-/// Checks of its health that are kept.
+/// Run time after which the restart delay is reset, as in Docker.
+const DELAY_RESET_AFTER: Duration = Duration::from_secs(10);
+/// Number of health check results retained.
 const HEALTH_RESULTS: usize = 5;
-/// Of a container whose end nobody has seen: the host was restarted.
-const UNSEEN_EXIT: i32 = 255;
-/// A container that could not be started for a reason that has no code of its own.
+/// Exit code for a container whose exit was not observed, as after a host reboot.
+const UNOBSERVED_EXIT: i32 = 255;
+/// Exit code for a start failure that has no specific code.
 const NOT_STARTED: i32 = 128;
 
-/// Names a request, for its answer.
-pub(crate) type Ticket = u64;
+/// Matches a response to its request.
+pub(crate) type RequestId = u64;
 
-/// How to end a container.
+/// The signal and grace period for stopping a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ending {
-    /// `None` = its own stop signal.
+pub(crate) struct StopParams {
+    /// `None` = the container's stop signal.
     pub signal: Option<i32>,
-    /// Until SIGKILL; `None` = its own grace period.
+    /// Time until SIGKILL; `None` = the container's grace period.
     pub grace: Option<Duration>,
 }
 
-impl Ending {
-    /// At once.
+impl StopParams {
+    /// Immediate SIGKILL.
     const KILL: Self = Self {
         signal: Some(libc::SIGKILL),
         grace: Some(Duration::ZERO),
     };
 }
 
-/// What people ask.
+/// A client request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Request {
     Start,
-    Stop(Ending),
-    Restart(Ending),
-    /// Number of the signal.
+    Stop(StopParams),
+    Restart(StopParams),
+    /// Send the signal with this number.
     Kill(i32),
     Pause,
     Unpause,
-    /// Something else than its life: the driver knows what.
+    /// A configuration change. The driver holds its payload.
     Change,
     Remove(Remove),
 }
@@ -72,35 +73,35 @@ pub(crate) enum Request {
 /// A request, or the result of a step.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Event {
-    Asked(Ticket, Request),
+    Request(RequestId, Request),
     Started {
         pid: i32,
         at: Timestamp,
     },
     StartFailed {
-        /// 126 and 127 as with Docker, or 0.
+        /// Exit code: 126 or 127 as in Docker, or 0 if there is no specific code.
         code: i32,
         error: ContainerError,
     },
     Exited {
         exit: Exit,
         at: Timestamp,
-        /// For how long it has run.
+        /// How long the container ran.
         ran: Duration,
     },
-    /// It does not end, not even when killed.
+    /// The container did not exit, even after SIGKILL.
     StopFailed(ContainerError),
-    Signalled(Ticket, i32, Result<(), ContainerError>),
-    Frozen(Ticket, bool, Result<(), ContainerError>),
-    /// With the record as it is to be, but for its progress.
-    Changed(Ticket, Result<Box<Container>, ContainerError>),
-    /// Its sandbox and volumes are given back.
+    Signalled(RequestId, i32, Result<(), ContainerError>),
+    Frozen(RequestId, bool, Result<(), ContainerError>),
+    /// Carries the updated record, whose `progress` is ignored.
+    Changed(RequestId, Result<Box<Container>, ContainerError>),
+    /// The sandbox and volumes have been released.
     Released,
-    /// The wait before a restart is over; waits are numbered.
+    /// The restart delay with this number has elapsed.
     Due(u32),
     Probed {
         result: HealthResult,
-        /// A failure counts: the start period is over.
+        /// Whether a failure counts, which it does after the start period.
         counts: bool,
         retries: u32,
     },
@@ -108,38 +109,38 @@ pub(crate) enum Event {
     RemoveFailed(ContainerError),
 }
 
-/// A step to perform. Those that are no mere message come back as an event.
+/// A step to perform. Apart from responses and emitted events, each step ends in an [`Event`].
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// True: something was done.
-    Answer(Ticket, Result<bool, ContainerError>),
-    Tell(Happened),
-    /// Sandbox, volumes, files, start.
+    /// Respond to a request. `Ok(false)` means that nothing had to be done.
+    Respond(RequestId, Result<bool, ContainerError>),
+    Emit(LifecycleEvent),
+    /// Set up the sandbox, volumes and files, then start the container.
     Launch,
-    /// Wait for its end.
+    /// Wait for the container to exit.
     Watch,
-    /// Check its health, if it has a check, until its end.
+    /// Run the health check, if any, until the container exits.
     CheckHealth,
-    /// `paused`: let it go on once it has the signal.
+    /// Stop the container. If `paused`, unpause it after sending the signal.
     Stop {
-        how: Ending,
+        how: StopParams,
         paused: bool,
     },
-    Signal(Ticket, i32),
-    Freeze(Ticket, bool),
-    Change(Ticket),
+    Signal(RequestId, i32),
+    Freeze(RequestId, bool),
+    Change(RequestId),
     Release,
     Delay(Duration, u32),
     Remove {
         volumes: bool,
     },
-    /// It is gone: nothing follows.
+    /// The container is removed; no further actions follow.
     Forget,
 }
 
-/// What others are told.
+/// A container event to emit for `docker events`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Happened {
+pub(crate) enum LifecycleEvent {
     Start,
     Restart,
     Kill(i32),
@@ -161,7 +162,7 @@ enum Busy {
     Removing,
 }
 
-/// What a request waits for, once the container has ended.
+/// How to complete a request once the container has exited.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Then {
     Stopped,
@@ -170,36 +171,36 @@ enum Then {
     Remove(Remove),
 }
 
-/// One container's life.
+/// The lifecycle state of one container.
 #[derive(Clone, Debug)]
 pub(crate) struct Machine {
     container: Container,
     id: String,
     busy: Option<Busy>,
-    line: VecDeque<(Ticket, Request)>,
-    /// It has ended while a step was under way.
+    queue: VecDeque<(RequestId, Request)>,
+    /// An exit that is not handled yet because another step is in flight.
     ended: Option<(Exit, Timestamp, Duration)>,
-    /// Answered when it has ended.
-    ending: Vec<(Ticket, Then)>,
-    /// Answered when it has started; true: "restart" is told then.
-    starting: Vec<(Ticket, bool)>,
-    /// Answered when it is gone.
-    removing: Vec<Ticket>,
+    /// Requests that wait for the exit.
+    ending: Vec<(RequestId, Then)>,
+    /// Requests that wait for the start, and whether each is a restart.
+    starting: Vec<(RequestId, bool)>,
+    /// Requests that wait for the removal.
+    removing: Vec<RequestId>,
     delay: Duration,
     waits: u32,
-    /// The newest wait is over.
+    /// Whether the latest restart delay has elapsed.
     due: bool,
     gone: bool,
 }
 
 impl Machine {
-    /// A new container, which was just made.
+    /// Creates the machine for a newly created container.
     pub fn new(container: Container) -> Self {
         Self {
             id: docker_id(&container.id),
             container,
             busy: None,
-            line: VecDeque::new(),
+            queue: VecDeque::new(),
             ended: None,
             ending: Vec::new(),
             starting: Vec::new(),
@@ -211,7 +212,8 @@ impl Machine {
         }
     }
 
-    /// A container that an earlier process has left, as the runtime has it now, and the first steps.
+    /// Creates the machine for a container of a previous swarmd process, given its state in the
+    /// runtime. Also returns the first actions.
     pub fn adopt(
         container: Container,
         found: Option<&ContainerState>,
@@ -250,7 +252,7 @@ impl Machine {
                 let exit = match found {
                     Some(ContainerState::Exited(exit)) => *exit,
                     _ => Exit {
-                        code: UNSEEN_EXIT,
+                        code: UNOBSERVED_EXIT,
                         oom_killed: false,
                     },
                 };
@@ -279,12 +281,13 @@ impl Machine {
                 }
             }
         }
-        machine.go_on(&mut actions);
+        machine.advance(&mut actions);
         (machine, actions)
     }
 
-    /// A container whose loop has panicked, once it is stopped and released, and the first steps. It ends as after a crash
-    /// or a failed start, with `error` as the reason.
+    /// Creates the machine for a container that was stopped and released after its loop panicked.
+    /// Treats this as a crash or failed start with `error` as the reason, and returns the first
+    /// actions.
     pub fn after_panic(
         container: Container,
         exit: Option<Exit>,
@@ -300,7 +303,7 @@ impl Machine {
             }
             ContainerPhase::Running | ContainerPhase::Paused => {
                 let exit = exit.unwrap_or(Exit {
-                    code: UNSEEN_EXIT,
+                    code: UNOBSERVED_EXIT,
                     oom_killed: false,
                 });
                 let ran = Duration::ZERO;
@@ -313,17 +316,17 @@ impl Machine {
         (machine, actions)
     }
 
-    /// The record as it is to be on disk.
+    /// Returns the record to persist.
     pub fn container(&self) -> &Container {
         &self.container
     }
 
-    /// What starting it has given: addresses and ports.
+    /// Returns the networking state, which holds the addresses and ports assigned at start.
     pub fn networking_mut(&mut self) -> &mut swarm_proto::v1::ContainerNetworking {
         self.container.networking.get_or_insert_default()
     }
 
-    /// It is removed.
+    /// Whether the container has been removed.
     pub fn is_gone(&self) -> bool {
         self.gone
     }
@@ -345,7 +348,7 @@ impl Machine {
         self.container.restart.unwrap_or_default()
     }
 
-    /// Its first process is there.
+    /// Whether the main process exists: the container is running or paused.
     fn runs(&self) -> bool {
         matches!(
             self.phase(),
@@ -353,38 +356,38 @@ impl Machine {
         )
     }
 
-    /// Takes an event in; returns the steps that follow.
+    /// Handles an event and returns the resulting actions.
     pub fn on(&mut self, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         match event {
-            Event::Asked(ticket, request) => self.ask(ticket, request, &mut actions),
+            Event::Request(request_id, request) => self.ask(request_id, request, &mut actions),
             Event::Started { pid, at } => self.started(pid, at, &mut actions),
             Event::StartFailed { code, error } => self.start_failed(code, error, &mut actions),
             Event::Exited { exit, at, ran } => self.ended = Some((exit, at, ran)),
             Event::StopFailed(error) => {
-                for (ticket, _) in self.ending.drain(..) {
-                    actions.push(Action::Answer(ticket, Err(error.clone())));
+                for (request_id, _) in self.ending.drain(..) {
+                    actions.push(Action::Respond(request_id, Err(error.clone())));
                 }
             }
-            Event::Signalled(ticket, signal, result) => {
+            Event::Signalled(request_id, signal, result) => {
                 if result.is_ok() {
-                    actions.push(Action::Tell(Happened::Kill(signal)));
+                    actions.push(Action::Emit(LifecycleEvent::Kill(signal)));
                 }
-                actions.push(Action::Answer(ticket, result.map(|()| true)));
+                actions.push(Action::Respond(request_id, result.map(|()| true)));
             }
-            Event::Frozen(ticket, frozen, result) => {
+            Event::Frozen(request_id, frozen, result) => {
                 self.busy = None;
                 if result.is_ok() {
-                    let (phase, told) = match frozen {
-                        true => (ContainerPhase::Paused, Happened::Pause),
-                        false => (ContainerPhase::Running, Happened::Unpause),
+                    let (phase, emitted) = match frozen {
+                        true => (ContainerPhase::Paused, LifecycleEvent::Pause),
+                        false => (ContainerPhase::Running, LifecycleEvent::Unpause),
                     };
                     self.progress_mut().set_phase(phase);
-                    actions.push(Action::Tell(told));
+                    actions.push(Action::Emit(emitted));
                 }
-                actions.push(Action::Answer(ticket, result.map(|()| true)));
+                actions.push(Action::Respond(request_id, result.map(|()| true)));
             }
-            Event::Changed(ticket, result) => {
+            Event::Changed(request_id, result) => {
                 self.busy = None;
                 let result = result.map(|changed| {
                     self.container = Container {
@@ -393,10 +396,10 @@ impl Machine {
                     };
                     true
                 });
-                actions.push(Action::Answer(ticket, result));
+                actions.push(Action::Respond(request_id, result));
             }
             Event::Released => self.released(&mut actions),
-            // A step may be under way.
+            // Only note it: another step may be in flight.
             Event::Due(wait) => self.due |= wait == self.waits,
             Event::Probed {
                 result,
@@ -407,20 +410,20 @@ impl Machine {
             }
             Event::Removed => {
                 self.gone = true;
-                actions.push(Action::Tell(Happened::Destroy));
-                for ticket in self.removing.drain(..) {
-                    actions.push(Action::Answer(ticket, Ok(true)));
+                actions.push(Action::Emit(LifecycleEvent::Destroy));
+                for request_id in self.removing.drain(..) {
+                    actions.push(Action::Respond(request_id, Ok(true)));
                 }
-                for (ticket, request) in self.line.drain(..) {
-                    // Who wanted it gone has what he wanted.
-                    let answer = match request {
+                for (request_id, request) in self.queue.drain(..) {
+                    // A queued removal request has succeeded.
+                    let response = match request {
                         Request::Remove(_) => Ok(true),
                         _ => Err(ContainerError::not_found(format!(
                             "No such container: {}",
                             self.id
                         ))),
                     };
-                    actions.push(Action::Answer(ticket, answer));
+                    actions.push(Action::Respond(request_id, response));
                 }
                 actions.push(Action::Forget);
                 return actions;
@@ -430,25 +433,25 @@ impl Machine {
                 let progress = self.progress_mut();
                 progress.set_phase(ContainerPhase::Dead);
                 progress.error = error.to_string();
-                for ticket in self.removing.drain(..) {
-                    actions.push(Action::Answer(ticket, Err(error.clone())));
+                for request_id in self.removing.drain(..) {
+                    actions.push(Action::Respond(request_id, Err(error.clone())));
                 }
             }
         }
-        self.go_on(&mut actions);
+        self.advance(&mut actions);
         actions
     }
 
-    /// What waited for the step that is done.
-    fn go_on(&mut self, actions: &mut Vec<Action>) {
+    /// Handles a deferred exit, queued requests and a due restart, until a step is in flight.
+    fn advance(&mut self, actions: &mut Vec<Action>) {
         while self.busy.is_none() && !self.gone {
             if let Some((exit, at, ran)) = self.ended.take() {
                 let progress = self.progress_mut();
                 progress.finished_at = Some(at);
                 self.busy = Some(Busy::Releasing { exit, ran });
                 actions.push(Action::Release);
-            } else if let Some((ticket, request)) = self.line.pop_front() {
-                self.handle(ticket, request, actions);
+            } else if let Some((request_id, request)) = self.queue.pop_front() {
+                self.handle(request_id, request, actions);
             } else if self.due && self.phase() == ContainerPhase::Restarting {
                 self.launch(actions);
             } else {
@@ -457,18 +460,18 @@ impl Machine {
         }
     }
 
-    fn ask(&mut self, ticket: Ticket, request: Request, actions: &mut Vec<Action>) {
+    fn ask(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
         if self.busy == Some(Busy::Removing) && matches!(request, Request::Remove(_)) {
             let text = format!("removal of container {} is already in progress", self.id);
-            actions.push(Action::Answer(ticket, Err(ContainerError::conflict(text))));
+            actions.push(Action::Respond(request_id, Err(ContainerError::conflict(text))));
             return;
         }
-        self.line.push_back((ticket, request));
+        self.queue.push_back((request_id, request));
     }
 
-    fn handle(&mut self, ticket: Ticket, request: Request, actions: &mut Vec<Action>) {
+    fn handle(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
         let phase = self.phase();
-        let refuse = |text: String| Action::Answer(ticket, Err(ContainerError::conflict(text)));
+        let refuse = |text: String| Action::Respond(request_id, Err(ContainerError::conflict(text)));
         let id = &self.id;
         match (request, phase) {
             (
@@ -483,50 +486,50 @@ impl Machine {
                 actions.push(refuse(text.to_owned()));
             }
             (Request::Start, ContainerPhase::Running | ContainerPhase::Restarting) => {
-                actions.push(Action::Answer(ticket, Ok(false)));
+                actions.push(Action::Respond(request_id, Ok(false)));
             }
             (Request::Start, ContainerPhase::Created | ContainerPhase::Exited) => {
-                self.starting.push((ticket, false));
-                self.start_by_hand(actions);
+                self.starting.push((request_id, false));
+                self.start_manually(actions);
             }
             (Request::Restart(how), ContainerPhase::Running | ContainerPhase::Paused) => {
-                self.end(ticket, Then::Restart, how, actions);
+                self.end(request_id, Then::Restart, how, actions);
             }
             (Request::Restart(_), _) => {
-                self.starting.push((ticket, true));
-                self.start_by_hand(actions);
+                self.starting.push((request_id, true));
+                self.start_manually(actions);
             }
             (Request::Stop(how), ContainerPhase::Running | ContainerPhase::Paused) => {
                 self.progress_mut().stopped_by_hand = true;
-                self.end(ticket, Then::Stopped, how, actions);
+                self.end(request_id, Then::Stopped, how, actions);
             }
             (Request::Stop(_), ContainerPhase::Restarting) => {
                 self.give_up_restart();
-                actions.push(Action::Tell(Happened::Stop));
-                actions.push(Action::Answer(ticket, Ok(true)));
-                self.remove_if_wanted(actions);
+                actions.push(Action::Emit(LifecycleEvent::Stop));
+                actions.push(Action::Respond(request_id, Ok(true)));
+                self.auto_remove_if_set(actions);
             }
-            (Request::Stop(_), _) => actions.push(Action::Answer(ticket, Ok(false))),
+            (Request::Stop(_), _) => actions.push(Action::Respond(request_id, Ok(false))),
             (Request::Kill(signal), ContainerPhase::Running | ContainerPhase::Paused) => {
                 if signal == libc::SIGKILL {
                     self.progress_mut().stopped_by_hand = true;
-                    self.end(ticket, Then::Killed, Ending::KILL, actions);
+                    self.end(request_id, Then::Killed, StopParams::KILL, actions);
                 } else {
-                    if self.asks_to_end(signal) {
+                    if self.is_stop_signal(signal) {
                         self.progress_mut().stopped_by_hand = true;
                     }
-                    actions.push(Action::Signal(ticket, signal));
+                    actions.push(Action::Signal(request_id, signal));
                 }
             }
             (Request::Kill(_), ContainerPhase::Restarting) => {
                 self.give_up_restart();
-                actions.push(Action::Answer(ticket, Ok(true)));
-                self.remove_if_wanted(actions);
+                actions.push(Action::Respond(request_id, Ok(true)));
+                self.auto_remove_if_set(actions);
             }
             (Request::Kill(_), _) => {
                 actions.push(refuse(format!("container {id} is not running")));
             }
-            (Request::Pause, ContainerPhase::Running) => self.freeze(ticket, true, actions),
+            (Request::Pause, ContainerPhase::Running) => self.freeze(request_id, true, actions),
             (Request::Pause, ContainerPhase::Paused) => {
                 actions.push(refuse(format!("container {id} is already paused")));
             }
@@ -534,7 +537,7 @@ impl Machine {
                 "container {id} is restarting, wait until the container is running"
             ))),
             (Request::Pause, _) => actions.push(refuse(format!("container {id} is not running"))),
-            (Request::Unpause, ContainerPhase::Paused) => self.freeze(ticket, false, actions),
+            (Request::Unpause, ContainerPhase::Paused) => self.freeze(request_id, false, actions),
             (Request::Unpause, _) => actions.push(refuse(format!("container {id} is not paused"))),
             (Request::Change, ContainerPhase::Removing | ContainerPhase::Dead) => {
                 let text = format!("container {id} is marked for removal and cannot be \"update\"");
@@ -542,13 +545,13 @@ impl Machine {
             }
             (Request::Change, _) => {
                 self.busy = Some(Busy::Changing);
-                actions.push(Action::Change(ticket));
+                actions.push(Action::Change(request_id));
             }
             (Request::Remove(how), ContainerPhase::Running | ContainerPhase::Paused)
                 if how.force =>
             {
                 self.progress_mut().stopped_by_hand = true;
-                self.end(ticket, Then::Remove(how), Ending::KILL, actions);
+                self.end(request_id, Then::Remove(how), StopParams::KILL, actions);
             }
             (
                 Request::Remove(how),
@@ -564,13 +567,13 @@ impl Machine {
                 actions.push(refuse(why.to_owned()));
             }
             (Request::Remove(how), _) => {
-                self.removing.push(ticket);
+                self.removing.push(request_id);
                 self.remove(how, actions);
             }
         }
     }
 
-    fn start_by_hand(&mut self, actions: &mut Vec<Action>) {
+    fn start_manually(&mut self, actions: &mut Vec<Action>) {
         self.delay = Duration::ZERO;
         let progress = self.progress_mut();
         progress.restarts = 0;
@@ -580,17 +583,17 @@ impl Machine {
 
     fn launch(&mut self, actions: &mut Vec<Action>) {
         self.busy = Some(Busy::Launching);
-        self.forget_wait();
+        self.cancel_delay();
         actions.push(Action::Launch);
     }
 
-    fn end(&mut self, ticket: Ticket, then: Then, how: Ending, actions: &mut Vec<Action>) {
-        self.ending.push((ticket, then));
+    fn end(&mut self, request_id: RequestId, then: Then, how: StopParams, actions: &mut Vec<Action>) {
+        self.ending.push((request_id, then));
         let signal = how
             .signal
-            .or_else(|| self.own_signal())
+            .or_else(|| self.stop_signal())
             .unwrap_or(libc::SIGTERM);
-        actions.push(Action::Tell(Happened::Kill(signal)));
+        actions.push(Action::Emit(LifecycleEvent::Kill(signal)));
         let paused = self.phase() == ContainerPhase::Paused;
         if paused {
             self.progress_mut().set_phase(ContainerPhase::Running);
@@ -598,22 +601,22 @@ impl Machine {
         actions.push(Action::Stop { how, paused });
     }
 
-    fn own_signal(&self) -> Option<i32> {
+    fn stop_signal(&self) -> Option<i32> {
         let spec = self.container.spec.as_ref();
         spec.and_then(|spec| parse_signal(&spec.stop_signal))
     }
 
-    /// Whoever sends this wants it to end, and to stay so.
-    fn asks_to_end(&self, signal: i32) -> bool {
-        match self.own_signal() {
+    /// Whether sending this signal counts as a manual stop, which disables the restart policy.
+    fn is_stop_signal(&self, signal: i32) -> bool {
+        match self.stop_signal() {
             Some(own) => signal == own,
             None => matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGQUIT),
         }
     }
 
-    fn freeze(&mut self, ticket: Ticket, frozen: bool, actions: &mut Vec<Action>) {
+    fn freeze(&mut self, request_id: RequestId, frozen: bool, actions: &mut Vec<Action>) {
         self.busy = Some(Busy::Freezing);
-        actions.push(Action::Freeze(ticket, frozen));
+        actions.push(Action::Freeze(request_id, frozen));
     }
 
     fn started(&mut self, pid: i32, at: Timestamp, actions: &mut Vec<Action>) {
@@ -635,15 +638,15 @@ impl Machine {
         };
         progress.set_phase(ContainerPhase::Running);
         actions.extend([
-            Action::Tell(Happened::Start),
+            Action::Emit(LifecycleEvent::Start),
             Action::Watch,
             Action::CheckHealth,
         ]);
-        for (ticket, again) in self.starting.drain(..) {
+        for (request_id, again) in self.starting.drain(..) {
             if again {
-                actions.push(Action::Tell(Happened::Restart));
+                actions.push(Action::Emit(LifecycleEvent::Restart));
             }
-            actions.push(Action::Answer(ticket, Ok(true)));
+            actions.push(Action::Respond(request_id, Ok(true)));
         }
     }
 
@@ -657,13 +660,13 @@ impl Machine {
             Some(_) => ContainerPhase::Exited,
             None => ContainerPhase::Created,
         });
-        for (ticket, _) in self.starting.drain(..) {
-            actions.push(Action::Answer(ticket, Err(error.clone())));
+        for (request_id, _) in self.starting.drain(..) {
+            actions.push(Action::Respond(request_id, Err(error.clone())));
         }
-        self.remove_if_wanted(actions);
+        self.auto_remove_if_set(actions);
     }
 
-    /// It has ended, and what it had is given back: says so, and decides whether it starts again.
+    /// Emits the exit events once resources are released, and decides whether to restart.
     fn released(&mut self, actions: &mut Vec<Action>) {
         let Some(Busy::Releasing { exit, ran }) = self.busy.take() else {
             return;
@@ -686,23 +689,23 @@ impl Machine {
                 }
             };
         if exit.oom_killed {
-            actions.push(Action::Tell(Happened::Oom));
+            actions.push(Action::Emit(LifecycleEvent::Oom));
         }
-        actions.push(Action::Tell(Happened::Die {
+        actions.push(Action::Emit(LifecycleEvent::Die {
             code: exit.code,
             ran,
         }));
         let mut remove: Option<Remove> = None;
-        for (ticket, then) in ending {
+        for (request_id, then) in ending {
             match then {
                 Then::Stopped => {
-                    actions.push(Action::Tell(Happened::Stop));
-                    actions.push(Action::Answer(ticket, Ok(true)));
+                    actions.push(Action::Emit(LifecycleEvent::Stop));
+                    actions.push(Action::Respond(request_id, Ok(true)));
                 }
-                Then::Killed => actions.push(Action::Answer(ticket, Ok(true))),
-                Then::Restart => self.starting.push((ticket, true)),
+                Then::Killed => actions.push(Action::Respond(request_id, Ok(true))),
+                Then::Restart => self.starting.push((request_id, true)),
                 Then::Remove(how) => {
-                    self.removing.push(ticket);
+                    self.removing.push(request_id);
                     let volumes = how.volumes || remove.is_some_and(|other| other.volumes);
                     remove = Some(Remove {
                         force: true,
@@ -713,46 +716,46 @@ impl Machine {
         }
         if let Some(how) = remove {
             let text = "container is marked for removal and cannot be started";
-            for (ticket, _) in self.starting.drain(..) {
-                actions.push(Action::Answer(ticket, Err(ContainerError::conflict(text))));
+            for (request_id, _) in self.starting.drain(..) {
+                actions.push(Action::Respond(request_id, Err(ContainerError::conflict(text))));
             }
             self.remove(how, actions);
         } else if !self.starting.is_empty() {
-            actions.push(Action::Tell(Happened::Stop));
-            self.start_by_hand(actions);
+            actions.push(Action::Emit(LifecycleEvent::Stop));
+            self.start_manually(actions);
         } else if by_rule {
             self.delay = match self.delay {
-                _ if ran >= GOOD_RUN => DELAY,
+                _ if ran >= DELAY_RESET_AFTER => DELAY,
                 Duration::ZERO => DELAY,
                 delay => (delay * 2).min(DELAY_MAX),
             };
             self.progress_mut().restarts += 1;
             self.wait_to_restart(self.delay, actions);
         } else {
-            self.remove_if_wanted(actions);
+            self.auto_remove_if_set(actions);
         }
     }
 
     fn wait_to_restart(&mut self, delay: Duration, actions: &mut Vec<Action>) {
         self.progress_mut().set_phase(ContainerPhase::Restarting);
-        self.forget_wait();
+        self.cancel_delay();
         actions.push(Action::Delay(delay, self.waits));
     }
 
-    /// A wait that is still under way starts nothing any more.
-    fn forget_wait(&mut self) {
+    /// Invalidates the pending restart delay, if any.
+    fn cancel_delay(&mut self) {
         self.waits = self.waits.wrapping_add(1);
         self.due = false;
     }
 
     fn give_up_restart(&mut self) {
-        self.forget_wait();
+        self.cancel_delay();
         let progress = self.progress_mut();
         progress.stopped_by_hand = true;
         progress.set_phase(ContainerPhase::Exited);
     }
 
-    fn remove_if_wanted(&mut self, actions: &mut Vec<Action>) {
+    fn auto_remove_if_set(&mut self, actions: &mut Vec<Action>) {
         if self.container.auto_remove {
             let how = Remove {
                 force: true,
@@ -763,7 +766,7 @@ impl Machine {
     }
 
     fn remove(&mut self, how: Remove, actions: &mut Vec<Action>) {
-        self.forget_wait();
+        self.cancel_delay();
         self.progress_mut().set_phase(ContainerPhase::Removing);
         self.busy = Some(Busy::Removing);
         actions.push(Action::Remove {
@@ -799,7 +802,7 @@ impl Machine {
         }
         if progress.health != before && progress.health != "starting" {
             let health = progress.health.clone();
-            actions.push(Action::Tell(Happened::Health(health)));
+            actions.push(Action::Emit(LifecycleEvent::Health(health)));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The networks that containers of this node can be on without any manager.
+//! Node-local bridge networks, which work without a manager.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,33 +10,33 @@ use swarm_proto::id::{docker_id, random_id};
 use swarm_proto::v1::BridgeNetwork;
 
 use super::ContainerError;
-use super::kept::Kept;
+use super::store::RecordStore;
 use crate::network::{Dataplane, NetworkError, bridges};
 
-/// Networks that are always there and are no bridges: the node's own, and none at all.
+/// The predefined networks that are not bridges.
 pub(crate) const PREDEFINED: [&str; 2] = ["host", "none"];
 
 /// All bridges of this node.
 pub(crate) struct Networks {
     dataplane: Arc<dyn Dataplane>,
-    kept: Kept<BridgeNetwork>,
+    store: RecordStore<BridgeNetwork>,
     known: Mutex<BTreeMap<String, BridgeNetwork>>,
-    /// Held while one is made, so that no two have one name.
-    making: tokio::sync::Mutex<()>,
+    /// Serialises creation, so that names stay unique.
+    creating: tokio::sync::Mutex<()>,
 }
 
 impl Networks {
     pub fn new(
         dataplane: Arc<dyn Dataplane>,
-        kept: Kept<BridgeNetwork>,
+        store: RecordStore<BridgeNetwork>,
         records: Vec<BridgeNetwork>,
     ) -> Self {
         let known = records.into_iter().map(|one| (one.id.clone(), one));
         Self {
             dataplane,
-            kept,
+            store,
             known: Mutex::new(known.collect()),
-            making: tokio::sync::Mutex::default(),
+            creating: tokio::sync::Mutex::default(),
         }
     }
 
@@ -48,19 +48,19 @@ impl Networks {
         self.known.lock().get(id).cloned()
     }
 
-    /// The bridge that everybody is on by default is made when somebody first asks for anything.
+    /// Creates the default bridge on first use.
     pub async fn ensure_default(&self) -> Result<(), ContainerError> {
         if self.get(bridges::DEFAULT).is_some() {
             return Ok(());
         }
-        let _making = self.making.lock().await;
+        let _creating = self.creating.lock().await;
         match self.get(bridges::DEFAULT) {
             Some(_) => Ok(()),
             None => self.make(bridges::default_bridge()).await.map(drop),
         }
     }
 
-    /// The bridge that a person means: by ID, name, or the first digits of its `docker_id`.
+    /// Finds a bridge by ID, name or a prefix of its `docker_id`.
     pub fn find(&self, reference: &str) -> Result<BridgeNetwork, ContainerError> {
         let known = self.known.lock();
         let missing = || ContainerError::not_found(format!("network {reference} not found"));
@@ -85,13 +85,13 @@ impl Networks {
         }
     }
 
-    /// Makes a bridge that a person has asked for.
+    /// Creates a user-defined bridge.
     pub async fn create(
         &self,
         mut network: BridgeNetwork,
     ) -> Result<BridgeNetwork, ContainerError> {
         self.ensure_default().await?;
-        let _making = self.making.lock().await;
+        let _creating = self.creating.lock().await;
         if network.name.is_empty() {
             return Err(ContainerError::invalid("network name cannot be empty"));
         }
@@ -122,7 +122,7 @@ impl Networks {
             .ensure_bridge(&network)
             .await
             .map_err(network_error)?;
-        if let Err(error) = self.kept.write(&made.id, &made).await {
+        if let Err(error) = self.store.write(&made.id, &made).await {
             let _ = self
                 .dataplane
                 .remove_bridge(&NetworkId::from(&made.id))
@@ -133,17 +133,17 @@ impl Networks {
         Ok(made)
     }
 
-    /// Nobody is on it.
+    /// Removes a bridge. The caller has checked that no container is connected.
     pub async fn remove(&self, id: &str) -> Result<(), ContainerError> {
         let removed = self.dataplane.remove_bridge(&NetworkId::from(id)).await;
         removed.map_err(network_error)?;
-        self.kept.remove(id).await?;
+        self.store.remove(id).await?;
         self.known.lock().remove(id);
         Ok(())
     }
 }
 
-/// In Docker's words, with whose fault it is.
+/// Converts a data plane error to the matching Docker API error.
 pub(crate) fn network_error(error: NetworkError) -> ContainerError {
     let text = error.to_string();
     match error {

@@ -1,4 +1,4 @@
-//! Records who owns this node's volumes, and checks tasks' claims against that. The rules are in `swarm_proto::volumes`.
+//! Records volume owners and checks tasks' volume claims. The rules are in `swarm_proto::volumes`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use swarm_proto::volumes::assign_command;
 use super::shared::{Shared, volumes_of};
 use super::{ContainerError, Containers};
 
-/// Checks the task's claims on a volume that it mounts by name, and records the task's service as owner where that is due.
+/// Checks the task's claims on a named volume, and records its service as an owner if applicable.
 ///
 /// # Errors
-/// Why the task may not mount it, and what an admin can do.
+/// Fails if the task may not mount the volume. The message includes the command that allows it.
 pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Result<(), String> {
     let name = &volume.name;
     for claim in (task.volume_claims.iter()).filter(|claim| claim.source == *name) {
-        let standalone = (shared.roster.own().iter())
+        let standalone = (shared.registry.standalone().iter())
             .any(|container| volumes_of(container).any(|used| used == name));
         let checked = volume.check_claim(claim, &task.service_id, standalone);
         checked.map_err(|why| {
@@ -30,11 +30,12 @@ pub(super) async fn admit(shared: &Shared, task: &Task, volume: &Volume) -> Resu
     recorded.await.map_err(|error| error.message)
 }
 
-/// Gives owners to the volumes of tasks that an earlier process has started, which may not have recorded any.
+/// Records owners for the volumes of adopted tasks, since an older swarmd may have recorded none.
 pub(super) async fn derive(shared: &Shared, tasks: &[Arc<Task>]) {
     let mut users: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for task in tasks {
-        // Such a claim is checked, and may have been refused, when the task takes the volume.
+        // Skip new claims: they are checked, and may be rejected, when the task acquires the
+        // volume.
         let is_claimed = |name: &str| {
             let mut claims = task.volume_claims.iter();
             claims.any(|claim| claim.source == name && !claim.inherited)
@@ -59,14 +60,14 @@ impl Containers {
     /// Replaces the ownership of a volume. Tasks that have mounted it keep it until they end.
     ///
     /// # Errors
-    /// There is no such volume, or its record cannot be written.
+    /// Fails if the volume does not exist or its record cannot be written.
     pub async fn assign_volume(
         &self,
         name: &str,
         ownership: VolumeOwnership,
     ) -> Result<(), ContainerError> {
         let (containers, name) = (self.clone(), name.to_owned());
-        // In a task of its own, so that a client that disconnects cannot leave disk and memory apart.
+        // Spawned, so that a client disconnect cannot leave disk and memory inconsistent.
         let assigned = tokio::spawn(async move {
             let shared = containers.shared();
             let _uses = shared.uses.read().await;
@@ -89,7 +90,7 @@ impl Containers {
         .collect()
     }
 
-    /// Returns when a volume has become restricted, or its restriction has changed. For one waiter.
+    /// Waits until the restriction of a volume changes. Supports one waiter.
     pub async fn restricted_volumes_changed(&self) {
         self.shared().volumes.restrictions_changed.notified().await;
     }

@@ -1,6 +1,8 @@
-//! Puts a container back on the cluster's networks when the managers have lost its attachments, as by a restore.
+//! Reattaches a container to cluster networks after the managers have lost its attachments, for
+//! example in a restore.
 //!
-//! It keeps its addresses if they are still free. Otherwise it gets others, or leaves the network: no address is held twice.
+//! The container keeps its addresses if they are still free. Otherwise it gets new ones or leaves
+//! the network, so that no address is held twice.
 
 use swarm_proto::id::random_id;
 use swarm_proto::v1::{AttachRequest, Container, ContainerEndpoint};
@@ -12,10 +14,11 @@ use super::sandbox::{attach_request, attachments_of};
 use super::shared::Shared;
 use crate::attachments::Attached;
 
-/// Asks for these attachments again. With `may_move` it may get other addresses or leave networks: then the result is true.
+/// Requests the `lost` attachments again. With `may_move`, the container may get new addresses or
+/// leave networks; returns true if it did.
 ///
 /// # Errors
-/// The managers do not answer, or have yet to take back other attachments of this node.
+/// Fails if no manager responds, or if unused attachments of this node are not released yet.
 pub(crate) async fn reattach(
     shared: &Shared,
     container: &mut Container,
@@ -23,11 +26,11 @@ pub(crate) async fn reattach(
     may_move: bool,
 ) -> Result<bool, ContainerError> {
     let id = ContainerId::from(&container.id);
-    // A failed change may have left an attachment with an address that is needed. That is given back first.
+    // A failed change may have left an attachment that holds a needed address. Release it first.
     shared.attachments.keep(&id, &attachments_of(container));
     if shared.attachments.has_surplus() {
         return Err(ContainerError::unavailable(
-            "an address that nobody holds is not given back yet",
+            "an unused network attachment is not released yet",
         ));
     }
     let before = container.networking.clone().unwrap_or_default().endpoints;
@@ -35,7 +38,7 @@ pub(crate) async fn reattach(
     for endpoint in &before {
         let mut stays = !lost.contains(&TaskId::from(&endpoint.attachment));
         if !stays {
-            let asked = shared.attachments.ask(as_before(container, endpoint)).await;
+            let asked = shared.attachments.request(as_before(container, endpoint)).await;
             stays = granted(asked)?.is_some() || !may_move;
         }
         match stays {
@@ -47,13 +50,13 @@ pub(crate) async fn reattach(
         .progress
         .as_ref()
         .map_or(0, |progress| progress.pid);
-    shared.attachments.runs(&id, pid);
+    shared.attachments.report_running(&id, pid);
     let has_moved = after != before;
     container.networking.get_or_insert_default().endpoints = after;
     Ok(has_moved)
 }
 
-/// The attachment that it has, with the addresses that it has.
+/// Builds a request for the existing attachment with its current addresses.
 fn as_before(container: &Container, endpoint: &ContainerEndpoint) -> AttachRequest {
     let address = |is_ipv6: bool| {
         let both = [&endpoint.address, &endpoint.address6].into_iter();
@@ -68,7 +71,8 @@ fn as_before(container: &Container, endpoint: &ContainerEndpoint) -> AttachReque
     }
 }
 
-/// A new attachment, which keeps the address of one family if it can. `None`: the network has no place for it.
+/// Requests a new attachment, keeping the address of one IP family if possible. Returns `None` if
+/// the network is gone or has no free address.
 async fn moved(
     shared: &Shared,
     container: &Container,
@@ -101,7 +105,7 @@ async fn moved(
                 network,
                 address,
                 address6,
-                "a container's address was given away: it has these now"
+                "a container's address was reassigned; it has new addresses"
             );
             return Ok(Some(ContainerEndpoint {
                 attachment,
@@ -114,14 +118,14 @@ async fn moved(
     tracing::warn!(
         container = name,
         network,
-        "a container leaves a network that is gone, or has no address for it"
+        "disconnecting a container from a network that is gone or has no address for it"
     );
     Ok(None)
 }
 
-/// `None`: the managers refuse, and asking again would not help.
-fn granted(answer: Result<Attached, Status>) -> Result<Option<Attached>, ContainerError> {
-    let status = match answer {
+/// Maps a permanent rejection to `Ok(None)` and a transient failure to an error.
+fn granted(response: Result<Attached, Status>) -> Result<Option<Attached>, ContainerError> {
+    let status = match response {
         Ok(attached) => return Ok(Some(attached)),
         Err(status) => status,
     };

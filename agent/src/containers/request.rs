@@ -1,4 +1,4 @@
-//! What people ask of their containers.
+//! Parameters of requests about standalone containers.
 
 use std::time::Duration;
 
@@ -8,56 +8,56 @@ use swarm_proto::v1::{
 
 use crate::runtime::ExecConfig;
 
-/// A container to make.
+/// A container to create.
 #[derive(Clone, Debug, Default)]
 pub struct NewContainer {
-    /// `id`, `created_at`, `image_id` and `progress` are filled in here; so is `name`, if it is empty. Networks, volumes and
-    /// other containers may be given by name.
+    /// The record. Creation fills in `id`, `created_at`, `image_id`, `progress` and an empty
+    /// `name`. Networks, volumes and other containers may be given by name.
     pub container: Container,
-    /// Containers whose mounts it gets, too: "NAME", "NAME:ro", "NAME:rw".
+    /// Containers whose mounts it inherits: "NAME", "NAME:ro" or "NAME:rw".
     pub volumes_from: Vec<String>,
 }
 
 /// How to stop a container.
 #[derive(Clone, Debug, Default)]
 pub struct StopOptions {
-    /// "SIGINT", "INT", "2"; none = the container's own.
+    /// "SIGINT", "INT" or "2"; `None` = the container's stop signal.
     pub signal: Option<String>,
-    /// From the signal to SIGKILL; none = the container's own. [`Duration::MAX`] = never.
+    /// Time until SIGKILL; `None` = the container's grace period, [`Duration::MAX`] = never.
     pub grace: Option<Duration>,
 }
 
 /// How to remove a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remove {
-    /// Also if it runs: it is killed.
+    /// Kill the container if it is running.
     pub force: bool,
-    /// Its anonymous volumes go with it.
+    /// Also remove its anonymous volumes.
     pub volumes: bool,
 }
 
-/// What is to be different. `None` = as it is; so are fields that are 0.
+/// Changes to a container. `None` and zero fields leave the current value.
 #[derive(Clone, Debug, Default)]
 pub struct UpdateContainer {
-    /// Memory, processors and processes.
+    /// Memory, CPU and PID limits.
     pub resources: Option<ResourceRequirements>,
-    /// The finer limits.
+    /// Further cgroup limits, such as CPU shares and swap.
     pub limits: Option<CpuMemoryOptions>,
-    /// The new rule.
+    /// The new restart policy.
     pub restart: Option<RestartRule>,
     /// The new `docker_config`.
     pub docker_config: Option<String>,
 }
 
-/// What a client waits for.
+/// The condition of a wait request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WaitUntil {
-    /// It does not run: at once, if it does not run now.
+    /// The container is not running, which may already be true.
     #[default]
     NotRunning,
-    /// It ends the next time.
+    /// The container's next exit.
     NextExit,
-    /// It is gone.
+    /// The container is removed.
     Removed,
 }
 
@@ -66,28 +66,29 @@ pub enum WaitUntil {
 pub struct NewExec {
     /// The process.
     pub config: ExecConfig,
-    /// As the client has asked, as JSON: told back when it asks.
+    /// The client's request as JSON, returned on inspect.
     pub docker_config: String,
 }
 
-/// A change of a container that is not its life.
+/// A change to a container's configuration.
 pub(crate) enum Change {
-    /// The name is reserved.
+    /// The new name, which the caller has reserved.
     Rename(String),
     Update(UpdateContainer),
-    /// With the network's ID.
+    /// The endpoint, with its network resolved to an ID.
     Connect(ContainerEndpoint),
     Disconnect {
         network: String,
         force: bool,
     },
-    /// The managers have lost these attachments. If `may_move`, it may get other addresses or leave their networks.
+    /// Request the `lost` attachments again. With `may_move`, the container may get new addresses
+    /// or leave their networks.
     Reattach {
         lost: Vec<swarm_proto::TaskId>,
         may_move: bool,
     },
-    /// Leaves all networks of the cluster in one step, since the node knows none of them any more.
+    /// Leave all cluster networks in one step, since the node no longer has any of them.
     LeaveSwarm,
-    /// By the name that the container has for the other one.
+    /// Remove the link with this alias.
     Unlink(String),
 }

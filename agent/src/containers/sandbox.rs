@@ -1,4 +1,4 @@
-//! What a container's record becomes for the data plane and the runtime. Pure functions.
+//! Converts a container's record to the data plane's and the runtime's specs. Pure functions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,21 +21,21 @@ use crate::owner::Owner;
 use crate::runtime::ContainerConfig;
 use crate::tasks::spec::{etc_hosts, resolv_conf};
 
-/// Characters of the `docker_id` that are a container's host name.
+/// Length of the `docker_id` prefix that is a container's default hostname.
 const SHORT_ID: usize = 12;
 
-/// Where a container has its network from.
+/// A container's network mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// A sandbox of its own: with networks, or with none.
+    /// Its own sandbox, with or without networks.
     Own,
-    /// The node's.
+    /// The host's network namespace.
     Host,
-    /// Another container's.
+    /// Another container's network namespace.
     Of(ContainerId),
 }
 
-/// What the record says.
+/// Parses the network mode of a record.
 pub(crate) fn mode(networking: Option<&ContainerNetworking>) -> Mode {
     match networking.map_or("", |networking| networking.mode.as_str()) {
         "host" => Mode::Host,
@@ -50,12 +50,12 @@ pub(crate) fn owner(container: &Container) -> Owner {
     Owner::Container(ContainerId::from(&container.id))
 }
 
-/// The part of the record that tasks have as well.
+/// Returns the container spec, the part of the record that tasks also have.
 pub(crate) fn spec(container: &Container) -> ContainerSpec {
     container.spec.clone().unwrap_or_default()
 }
 
-/// From the stop signal to SIGKILL, if whoever stops it does not say.
+/// Returns the container's default time between the stop signal and SIGKILL.
 pub(crate) fn stop_grace(container: &Container) -> Duration {
     let spec = container.spec.as_ref();
     spec.and_then(|spec| spec.stop_grace_period)
@@ -63,10 +63,11 @@ pub(crate) fn stop_grace(container: &Container) -> Duration {
         .unwrap_or(STOP_GRACE)
 }
 
-/// The sandbox that it needs of its own, with the addresses and ports that it has. `None`: it uses another one.
+/// Returns the spec of the container's sandbox, with its current addresses and ports, or `None` if
+/// it uses another network namespace.
 ///
 /// # Errors
-/// A name server is no address.
+/// Fails if a DNS server is not an IP address.
 pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>, ContainerError> {
     let networking = container.networking.clone().unwrap_or_default();
     if mode(Some(&networking)) != Mode::Own {
@@ -86,7 +87,7 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
             "" => endpoint.wanted_address,
             _ => endpoint.address,
         };
-        // On the default bridge nobody is found by name: there the links are in `/etc/hosts`.
+        // The default bridge has no DNS for containers; its links go into `/etc/hosts`.
         let links = match endpoint.network_id == bridges::DEFAULT {
             true => Vec::new(),
             false => (endpoint.links.iter())
@@ -127,14 +128,14 @@ pub(crate) fn sandbox_spec(container: &Container) -> Result<Option<SandboxSpec>,
     }))
 }
 
-/// The name that a container has for another one, and what that is called: "db:database" is ("database", "db").
+/// Splits a link into (alias, container name): "db:database" yields ("database", "db").
 pub(crate) fn link_names(link: &str) -> (&str, &str) {
     let (other, alias) = link.split_once(':').unwrap_or((link, link));
     let plain = |name: &'_ str| name.rfind('/').map_or(0, |slash| slash + 1);
     (&alias[plain(alias)..], &other[plain(other)..])
 }
 
-/// What others on a network call the container, beside its own name.
+/// Returns the container's DNS aliases on a network, in addition to its name.
 pub(crate) fn names_of(
     spec: Option<&ContainerSpec>,
     container: &str,
@@ -143,7 +144,7 @@ pub(crate) fn names_of(
     let mut names = endpoint.aliases.clone();
     let short = docker_id(container)[..SHORT_ID].to_owned();
     let hostname = spec.map_or("", |spec| &spec.hostname);
-    // One that nobody could ask for is no name for others.
+    // Skip a hostname that is not a valid DNS name.
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
     let hostname = Some(hostname.to_owned())
         .filter(|hostname| !hostname.is_empty() && hostname.bytes().all(plain));
@@ -155,7 +156,7 @@ pub(crate) fn names_of(
     names
 }
 
-/// What the managers are asked for to put it on this network.
+/// Builds the request that attaches the container to a cluster network.
 pub(crate) fn attach_request(container: &Container, endpoint: &ContainerEndpoint) -> AttachRequest {
     AttachRequest {
         id: endpoint.attachment.clone(),
@@ -167,7 +168,7 @@ pub(crate) fn attach_request(container: &Container, endpoint: &ContainerEndpoint
     }
 }
 
-/// Its attachments to networks of the cluster.
+/// Returns the IDs of the container's attachments to cluster networks.
 pub(crate) fn attachments_of(container: &Container) -> BTreeSet<TaskId> {
     let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
     let attached = endpoints.filter(|endpoint| !endpoint.attachment.is_empty());
@@ -176,8 +177,8 @@ pub(crate) fn attachments_of(container: &Container) -> BTreeSet<TaskId> {
         .collect()
 }
 
-/// Writes down what a sandbox has been given.
-pub(crate) fn note(networking: &mut ContainerNetworking, sandbox: &Sandbox) {
+/// Copies the sandbox's addresses and bound ports into the record.
+pub(crate) fn record_sandbox(networking: &mut ContainerNetworking, sandbox: &Sandbox) {
     for endpoint in &mut networking.endpoints {
         let mut places = sandbox.endpoints.iter();
         let place = places.find(|place| place.network_id.as_str() == endpoint.network_id);
@@ -188,8 +189,8 @@ pub(crate) fn note(networking: &mut ContainerNetworking, sandbox: &Sandbox) {
     }
 }
 
-/// Takes it back: the sandbox is gone.
-pub(crate) fn forget(networking: &mut ContainerNetworking) {
+/// Clears the addresses and bound ports from the record after the sandbox is removed.
+pub(crate) fn clear_sandbox(networking: &mut ContainerNetworking) {
     for endpoint in &mut networking.endpoints {
         endpoint.attachment.clear();
         endpoint.address.clear();
@@ -200,11 +201,13 @@ pub(crate) fn forget(networking: &mut ContainerNetworking) {
     }
 }
 
-/// Everything the runtime needs of a container. `place`: its sandbox, and the record that this was made for; the host's files,
-/// where it has the host's network.
+/// Builds the runtime's configuration for a container.
+///
+/// `place` is `Ok` with the container that owns the sandbox and that sandbox, or `Err` with the
+/// host's files for host networking.
 ///
 /// # Errors
-/// An entry for /etc/hosts makes no sense.
+/// Fails if an entry for /etc/hosts is invalid.
 pub(crate) fn container_config(
     container: &Container,
     mounts: Vec<swarm_proto::v1::Mount>,
@@ -240,8 +243,8 @@ pub(crate) fn container_config(
             let of_spec = of.spec.clone().unwrap_or_default();
             let hosts = etc_hosts(&own, &of_spec, sandbox, &full_name(of, &hostname))
                 .map_err(ContainerError::invalid)?;
-            let direct = match by_default_bridge(of) {
-                true => direct_servers(&of_spec, &sandbox.resolver),
+            let direct = match only_on_default_bridge(of) {
+                true => direct_dns_servers(&of_spec, &sandbox.resolver),
                 false => Vec::new(),
             };
             let resolv_conf = resolv_conf(&of_spec, &sandbox.resolver, &direct);
@@ -261,7 +264,7 @@ pub(crate) fn container_config(
     })
 }
 
-/// What a container has wherever it is.
+/// Builds the part of the runtime's configuration that does not depend on networking.
 pub(crate) fn config_without_network(
     container: &Container,
     spec: ContainerSpec,
@@ -290,8 +293,8 @@ fn full_name(container: &Container, hostname: &str) -> String {
     }
 }
 
-/// Only the bridge that everybody is on by default: nobody is found by name there.
-fn by_default_bridge(container: &Container) -> bool {
+/// Whether the container is only on the default bridge, which has no DNS for containers.
+fn only_on_default_bridge(container: &Container) -> bool {
     let networking = container.networking.as_ref();
     let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);
     !endpoints.is_empty()
@@ -300,8 +303,9 @@ fn by_default_bridge(container: &Container) -> bool {
             .all(|one| one.network_id == bridges::DEFAULT)
 }
 
-/// The servers that a container can ask itself: those of the host's own loopback are asked by our name server for it.
-fn direct_servers(spec: &ContainerSpec, host: &ResolvConf) -> Vec<String> {
+/// Returns the DNS servers that the container can query directly. Empty if a server is on loopback
+/// or link-local, in which case the embedded DNS server forwards queries.
+fn direct_dns_servers(spec: &ContainerSpec, host: &ResolvConf) -> Vec<String> {
     if !spec.dns_nameservers.is_empty() {
         return spec.dns_nameservers.clone();
     }
@@ -355,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_bridge_has_the_hosts_name_servers_and_others_have_ours() {
+    fn the_default_bridge_uses_the_hosts_dns_servers_and_others_the_embedded_one() {
         let host = "nameserver 192.0.2.1\nsearch lan\noptions ndots:2\n";
         assert_eq!(
             resolv_conf_of("bridge", host),
@@ -365,7 +369,7 @@ mod tests {
             resolv_conf_of("other", host),
             "search lan\nnameserver 127.0.0.11\noptions ndots:0\n"
         );
-        // A container has another loopback than its host.
+        // A container cannot reach the host's loopback address.
         let local = resolv_conf_of("bridge", "nameserver 127.0.0.53\n");
         assert!(local.contains("nameserver 127.0.0.11\n"), "{local}");
     }
@@ -380,12 +384,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_sandbox_has_given_is_asked_for_again_when_it_is_adopted() {
+    fn an_adopted_sandbox_requests_its_recorded_address() {
         let mut container = on("bridge");
-        note(container.networking.as_mut().unwrap(), &sandbox(""));
+        record_sandbox(container.networking.as_mut().unwrap(), &sandbox(""));
         let spec = sandbox_spec(&container).unwrap().unwrap();
         assert_eq!(spec.attachments[0].addr, "172.17.0.2/16");
-        forget(container.networking.as_mut().unwrap());
+        clear_sandbox(container.networking.as_mut().unwrap());
         let spec = sandbox_spec(&container).unwrap().unwrap();
         assert_eq!(spec.attachments[0].addr, "");
     }

@@ -1,4 +1,4 @@
-//! What the loops of all containers and the handle have in common.
+//! State shared between the handle and all container loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use tokio_util::task::TaskTracker;
 
 use super::events::{EventKind, EventLog};
 use super::execs::Execs;
-use super::kept::Kept;
+use super::store::RecordStore;
 use super::networks::Networks;
-use super::roster::Roster;
+use super::registry::Registry;
 use super::volumes::{LOCAL, Users, Volumes};
 use crate::attachments::Attachments;
 use crate::network::Dataplane;
@@ -26,25 +26,26 @@ pub(crate) struct Shared {
     pub images: Arc<dyn Images>,
     pub dataplane: Arc<dyn Dataplane>,
     pub attachments: Attachments,
-    pub kept: Kept<Container>,
-    pub roster: Roster,
+    pub store: RecordStore<Container>,
+    pub registry: Registry,
     pub volumes: Volumes,
-    /// The containers that mounted each volume when the runtime was last asked.
+    /// The containers that mounted each volume when the runtime was last queried.
     pub mounted_by_runtime: Mutex<Users>,
     pub networks: Networks,
     pub execs: Execs,
     pub events: EventLog,
-    /// Read: a container that names volumes or networks is made. Write: one of these is removed. Who holds it waits for no
-    /// container's loop: those take it, too.
+    /// Read-locked while creating a container that uses volumes or networks; write-locked while
+    /// removing a volume or network. A holder must not wait for a container's loop, because the
+    /// loops take this lock too.
     pub uses: RwLock<()>,
-    /// Ends all loops; containers go on.
+    /// Stops all loops. Containers keep running.
     pub cancel: CancellationToken,
     pub loops: TaskTracker,
 }
 
 impl Shared {
-    /// Tells of something that has happened to a container.
-    pub fn tell(&self, container: &Container, action: impl Into<String>, more: &[(&str, String)]) {
+    /// Emits a container event.
+    pub fn emit(&self, container: &Container, action: impl Into<String>, more: &[(&str, String)]) {
         let spec = container.spec.as_ref();
         let mut attributes = spec.map(|spec| spec.labels.clone()).unwrap_or_default();
         let image = spec.map_or_else(String::new, |spec| spec.image.clone());
@@ -54,7 +55,7 @@ impl Shared {
             more.iter()
                 .map(|(key, value)| ((*key).to_owned(), value.clone())),
         );
-        self.events.tell(
+        self.events.emit(
             EventKind::Container,
             action,
             docker_id(&container.id),
@@ -62,8 +63,8 @@ impl Shared {
         );
     }
 
-    /// Tells that a container is on a network ("connect") or no more ("disconnect").
-    pub fn tell_network(&self, container: &Container, action: &str, endpoint: &ContainerEndpoint) {
+    /// Emits a network's "connect" or "disconnect" event for a container.
+    pub fn emit_endpoint_event(&self, container: &Container, action: &str, endpoint: &ContainerEndpoint) {
         let network = self.networks.get(&endpoint.network_id);
         let attributes = BTreeMap::from([
             ("container".to_owned(), docker_id(&container.id)),
@@ -73,7 +74,7 @@ impl Shared {
             ),
             ("type".to_owned(), "bridge".to_owned()),
         ]);
-        self.events.tell(
+        self.events.emit(
             EventKind::Network,
             action,
             docker_id(&endpoint.network_id),
@@ -81,20 +82,20 @@ impl Shared {
         );
     }
 
-    /// Tells that a volume was made ("create") or removed ("destroy").
-    pub fn tell_volume(&self, name: &str, action: &str) {
+    /// Emits a volume's "create" or "destroy" event.
+    pub fn emit_volume_event(&self, name: &str, action: &str) {
         let attributes = BTreeMap::from([("driver".to_owned(), LOCAL.to_owned())]);
         self.events
-            .tell(EventKind::Volume, action, name, attributes);
+            .emit(EventKind::Volume, action, name, attributes);
     }
 
-    /// Tells that a network was made ("create") or removed ("destroy").
-    pub fn tell_of_network(&self, network: &BridgeNetwork, action: &str) {
+    /// Emits a network's "create" or "destroy" event.
+    pub fn emit_network_event(&self, network: &BridgeNetwork, action: &str) {
         let attributes = BTreeMap::from([
             ("name".to_owned(), network.name.clone()),
             ("type".to_owned(), "bridge".to_owned()),
         ]);
-        self.events.tell(
+        self.events.emit(
             EventKind::Network,
             action,
             docker_id(&network.id),
@@ -103,7 +104,7 @@ impl Shared {
     }
 }
 
-/// The names of its volumes.
+/// Returns the names of the container's volumes.
 pub(crate) fn volumes_of(container: &Container) -> impl Iterator<Item = &str> {
     let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);
     let volumes = mounts

@@ -1,4 +1,4 @@
-//! The steps of a container's life that touch volumes, the data plane and the runtime.
+//! The lifecycle steps of a standalone container that touch volumes, data plane and runtime.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::ContainerError;
 use super::create::not_attached;
-use super::machine::Ending;
+use super::machine::StopParams;
 use super::networks::network_error;
 use super::sandbox::{
-    Mode, attach_request, container_config, link_names, mode, note, owner, sandbox_spec, stop_grace,
+    Mode, attach_request, container_config, link_names, mode, record_sandbox, owner, sandbox_spec, stop_grace,
 };
 use super::shared::Shared;
 use super::volume_removal;
@@ -21,13 +21,13 @@ use crate::network::{NetworkError, Sandbox, bridges};
 use crate::owner::Owner;
 use crate::runtime::RuntimeError;
 use crate::tasks::driver::pause;
-use crate::timing::KILL_MAX;
+use crate::timing::KILL_TIMEOUT;
 use crate::volumes::make_source;
 
-/// Attempts at giving something back.
+/// Number of attempts to remove a sandbox or container.
 const ATTEMPTS: u32 = 4;
 
-/// In Docker's words, with whose fault it is.
+/// Converts a runtime error to the matching Docker API error.
 pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
     let text = error.to_string();
     match error {
@@ -41,10 +41,10 @@ pub(crate) fn runtime_error(error: RuntimeError) -> ContainerError {
     }
 }
 
-/// Makes everything ready and starts it. Returns its networks as they are, and the PID.
+/// Prepares and starts a container. Returns its networking state and PID.
 ///
 /// # Errors
-/// With the exit code that Docker gives for it, or 0. Nothing is left then.
+/// Returns the error with Docker's exit code for it, or 0, after releasing all resources.
 pub(crate) async fn launch(
     shared: &Shared,
     container: &Container,
@@ -70,7 +70,7 @@ async fn try_launch(
             attach(shared, &mut placed).await.map_err(own)?;
             let sandbox = sandbox_of(shared, &placed).await.map_err(own)?;
             networking = placed.networking.clone().unwrap_or_default();
-            note(&mut networking, &sandbox);
+            record_sandbox(&mut networking, &sandbox);
             let linked = linked(shared, &placed, true).map_err(own)?;
             container_config(&linked, mounts, Ok((&linked, &sandbox)))
         }
@@ -91,11 +91,11 @@ async fn try_launch(
         .await
         .map_err(start_error)?;
     let id = ContainerId::from(&container.id);
-    shared.attachments.runs(&id, pid);
+    shared.attachments.report_running(&id, pid);
     Ok((networking, pid))
 }
 
-/// Has the managers attach it to those of its networks that are the cluster's.
+/// Requests an attachment for each of the container's cluster networks that has none.
 pub(crate) async fn attach(
     shared: &Shared,
     container: &mut Container,
@@ -117,7 +117,7 @@ pub(crate) async fn attach(
     Ok(())
 }
 
-/// Its address on a network, without the prefix length; `None` while it has none.
+/// Returns the container's address on a network, without the prefix length.
 fn address_on<'a>(container: &'a Container, network: &str) -> Option<&'a str> {
     let mut places = container.networking.iter().flat_map(|one| &one.endpoints);
     let place = places.find(|place| place.network_id == network)?;
@@ -125,11 +125,11 @@ fn address_on<'a>(container: &'a Container, network: &str) -> Option<&'a str> {
     Some(address).filter(|address| !address.is_empty())
 }
 
-/// The same with what it knows of those that it is linked to on the default bridge: lines for `/etc/hosts`, and variables.
-/// On other networks the name server tells of them.
+/// Returns the container with `/etc/hosts` entries and environment variables for its links on the
+/// default bridge. On other networks, DNS resolves links.
 ///
 /// # Errors
-/// If `all`: there is no such container on this node, or it does not run.
+/// With `all`, fails if a linked container does not exist on this node or is not running.
 pub(crate) fn linked(
     shared: &Shared,
     container: &Container,
@@ -140,7 +140,7 @@ pub(crate) fn linked(
     let endpoints = container.networking.iter().flat_map(|one| &one.endpoints);
     for endpoint in endpoints.filter(|endpoint| endpoint.network_id == bridges::DEFAULT) {
         for (alias, other) in endpoint.links.iter().map(|link| link_names(link)) {
-            let found = shared.roster.find(other);
+            let found = shared.registry.find(other);
             let address = found
                 .as_ref()
                 .ok()
@@ -166,12 +166,12 @@ pub(crate) fn linked(
         }
     }
     let env = &mut linked.spec.get_or_insert_default().env;
-    // Its own count.
+    // Prepended, so that the container's own variables take precedence.
     env.splice(..0, variables);
     Ok(linked)
 }
 
-/// What Docker tells a container of one that it is linked to: its ports, its name and its variables.
+/// Returns Docker's legacy link variables: the linked container's ports, name and environment.
 fn link_variables(container: &str, alias: &str, other: &Container, address: &str) -> Vec<String> {
     let prefix = alias.to_uppercase().replace('-', "_");
     let config: serde_json::Value = serde_json::from_str(&other.docker_config).unwrap_or_default();
@@ -180,7 +180,7 @@ fn link_variables(container: &str, alias: &str, other: &Container, address: &str
     let mut ports: Vec<(u16, &str)> = (ports.filter_map(|port| port.split_once('/')))
         .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
         .collect();
-    // The first TCP port stands for the whole.
+    // The first TCP port also provides the plain `_PORT` variable.
     ports.sort_by_key(|(port, protocol)| (*protocol != "tcp", *port));
     let mut variables = Vec::new();
     if let Some((port, protocol)) = ports.first() {
@@ -205,7 +205,7 @@ fn link_variables(container: &str, alias: &str, other: &Container, address: &str
     variables
 }
 
-/// Its own sandbox, made or as it is.
+/// Returns the container's own sandbox, creating it if necessary.
 async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, ContainerError> {
     let networking = container.networking.as_ref();
     let endpoints = networking.map_or(&[][..], |networking| &networking.endpoints);
@@ -220,7 +220,7 @@ async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, C
         return Err(ContainerError::not_found(text));
     }
     let spec =
-        sandbox_spec(container)?.ok_or_else(|| ContainerError::failed("it has no sandbox"))?;
+        sandbox_spec(container)?.ok_or_else(|| ContainerError::failed("the container has no network namespace of its own"))?;
     shared
         .dataplane
         .ensure_sandbox(&spec)
@@ -235,7 +235,8 @@ async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, C
         })
 }
 
-/// As Docker says it, since programs look for "port is already allocated"; and whose it is, if that is known.
+/// Returns Docker's error, because clients match "port is already allocated". Appends the program
+/// that holds the port, if known.
 fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError {
     let ports = container
         .networking
@@ -256,12 +257,13 @@ fn port_taken(container: &Container, port: u32, program: &str) -> ContainerError
     ))
 }
 
-/// That of the container whose network it has; none, if that has the host's.
+/// Returns the container whose network namespace is shared, and its sandbox unless it uses host
+/// networking.
 async fn sandbox_of_other(
     shared: &Shared,
     other: &ContainerId,
 ) -> Result<(Container, Option<Sandbox>), ContainerError> {
-    let found = shared.roster.find(other)?;
+    let found = shared.registry.find(other)?;
     if !found.is_running() {
         return Err(ContainerError::conflict(format!(
             "cannot join network of a non running container: {}",
@@ -273,14 +275,14 @@ async fn sandbox_of_other(
         Mode::Own => Some(sandbox_of(shared, &other).await?),
         Mode::Host => None,
         Mode::Of(_) => {
-            let text = "cannot join the network of a container that has another one's itself";
+            let text = "cannot join the network of a container that itself uses another container's network";
             return Err(ContainerError::invalid(text));
         }
     };
     Ok((other, sandbox))
 }
 
-/// All mounts as the runtime takes them: a volume is a directory by now.
+/// Prepares all mounts for the runtime, turning volumes into bind mounts.
 async fn ready_mounts(
     shared: &Shared,
     container: &Container,
@@ -290,7 +292,7 @@ async fn ready_mounts(
     for mount in &mut mounts {
         match mount.r#type() {
             MountType::Volume => {
-                let path = shared.volumes.take(&mount.source, &id).await?;
+                let path = shared.volumes.acquire(&mount.source, &id).await?;
                 mount.source = path.to_string_lossy().into_owned();
                 mount.set_type(MountType::Bind);
             }
@@ -301,7 +303,7 @@ async fn ready_mounts(
     Ok(mounts)
 }
 
-/// The words and codes by which clients tell why a program did not start.
+/// Maps a start failure to the exit code and message that Docker clients expect.
 fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     let ContainerError { kind, message } = runtime_error(error);
     let lower = message.to_lowercase();
@@ -323,20 +325,20 @@ fn start_error(error: RuntimeError) -> (i32, ContainerError) {
     (code, error)
 }
 
-/// Returns only if it does not end.
+/// Stops a container. Returns only if it fails to exit; otherwise the driver cancels this step.
 pub(crate) async fn stop(
     shared: &Shared,
     container: &Container,
-    how: Ending,
+    how: StopParams,
     paused: bool,
 ) -> ContainerError {
     let owner = owner(container);
     let grace = how.grace.unwrap_or_else(|| stop_grace(container));
     if how.signal.is_none() && !paused {
         match shared.runtime.stop(&owner, grace).await {
-            // Its end is seen by whoever watches it.
+            // The watch step reports the exit.
             Ok(_) => return std::future::pending().await,
-            Err(error) => tracing::warn!(%error, "a container is not stopped as it should be"),
+            Err(error) => tracing::warn!(%error, "cannot stop the container gracefully"),
         }
     } else {
         let spec = container.spec.as_ref();
@@ -344,32 +346,32 @@ pub(crate) async fn stop(
         let signal = how.signal.or(own).unwrap_or(libc::SIGTERM);
         let sent = shared.runtime.kill(&owner, signal).await;
         if paused && let Err(error) = shared.runtime.unpause(&owner).await {
-            tracing::warn!(%error, "a container stays paused");
+            tracing::warn!(%error, "cannot unpause the container to stop it");
         }
         match sent {
-            // Longer than the timer can wait is for ever.
+            // A duration beyond the timer's range sleeps forever.
             Ok(()) => tokio::time::sleep(grace).await,
-            Err(error) => tracing::debug!(%error, "a container does not take its stop signal"),
+            Err(error) => tracing::debug!(%error, "cannot send the stop signal"),
         }
     }
     let killed = shared.runtime.kill(&owner, libc::SIGKILL).await;
-    tokio::time::sleep(KILL_MAX).await;
+    tokio::time::sleep(KILL_TIMEOUT).await;
     let why = killed
         .err()
         .map_or_else(String::new, |error| format!(": {error}"));
     ContainerError::failed(format!(
         "tried to kill container, but did not receive an exit event within {} seconds{why}",
-        KILL_MAX.as_secs()
+        KILL_TIMEOUT.as_secs()
     ))
 }
 
-/// Gives back what only a running container has.
+/// Releases the resources of a running container: sandbox, attachments and volume mounts.
 pub(crate) async fn release(shared: &Shared, owner: &Owner, id: &ContainerId) {
     if let Err(error) = remove_sandbox(shared, owner).await {
-        tracing::warn!(%error, "the sandbox of an ended container stays");
+        tracing::warn!(%error, "cannot remove the sandbox of an exited container");
     }
     shared.attachments.keep(id, &BTreeSet::new());
-    shared.volumes.give_back(id).await;
+    shared.volumes.release(id).await;
 }
 
 async fn remove_sandbox(shared: &Shared, owner: &Owner) -> Result<(), ContainerError> {
@@ -380,7 +382,7 @@ async fn remove_sandbox(shared: &Shared, owner: &Owner) -> Result<(), ContainerE
         attempt += 1;
         match removed {
             Err(error) if attempt < ATTEMPTS => {
-                tracing::info!(%error, "removing the sandbox again")
+                tracing::info!(%error, "cannot remove sandbox, trying again")
             }
             removed => return removed.map_err(network_error),
         }
@@ -388,7 +390,7 @@ async fn remove_sandbox(shared: &Shared, owner: &Owner) -> Result<(), ContainerE
     }
 }
 
-/// Removes it with its files and its record, and its anonymous volumes if `volumes`.
+/// Removes a container with its files and record, and its anonymous volumes if `volumes` is set.
 pub(crate) async fn remove(
     shared: &Shared,
     container: &Container,
@@ -404,7 +406,7 @@ pub(crate) async fn remove(
         match shared.runtime.remove(&owner).await {
             Ok(()) | Err(RuntimeError::NotFound(_)) => break,
             Err(error) if attempt < ATTEMPTS => {
-                tracing::info!(%error, "removing the container again")
+                tracing::info!(%error, "cannot remove container, trying again")
             }
             Err(error) => return Err(runtime_error(error)),
         }
@@ -415,5 +417,5 @@ pub(crate) async fn remove(
         let unnamed = volume_removal::unnamed_volumes(container);
         volume_removal::remove_anonymous(shared, &unnamed, &id).await;
     }
-    shared.kept.remove(&id).await
+    shared.store.remove(&id).await
 }

@@ -1,4 +1,4 @@
-//! A task's container, as people see it beside their own.
+//! Presents a task's container like a standalone container, for listings and events.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use swarm_proto::v1::{
 };
 
 use super::ContainerView;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 use crate::tasks::spec::labels;
 use crate::volumes;
 
-/// How far its container is; `None`: it has none yet.
+/// Returns the phase of the task's container, or `None` if it has no container.
 pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
     match (view.running, view.status.state()) {
         (true, _) => Some(ContainerPhase::Running),
@@ -28,8 +28,8 @@ pub(crate) fn phase(view: &TaskView) -> Option<ContainerPhase> {
     }
 }
 
-/// What Docker's engine tells when a container gets from one phase to the other.
-pub(crate) fn told(
+/// Returns the Docker event actions for a transition between two phases.
+pub(crate) fn event_actions(
     before: Option<ContainerPhase>,
     now: Option<ContainerPhase>,
 ) -> &'static [&'static str] {
@@ -47,7 +47,7 @@ pub(crate) fn told(
     }
 }
 
-/// `None`: it has no container yet.
+/// Builds the view of the task's container, or `None` if it has no container.
 pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     let phase = phase(view)?;
     let task = &view.task;
@@ -58,7 +58,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
         pid: status.map_or(0, |status| status.pid),
         exit_code: status.map_or(0, |status| status.exit_code),
         oom_killed: status.is_some_and(|status| status.oom_killed),
-        // An agent that restarts reports anew.
+        // The status timestamp changes when the agent restarts, so prefer `running_since`.
         started_at: task.running_since.or(at),
         ..ContainerProgress::default()
     };
@@ -68,7 +68,7 @@ pub(crate) fn view_of_task(view: &TaskView) -> Option<ContainerView> {
     progress.set_phase(phase);
     let task_spec = task.spec.as_ref();
     let mut spec = task_spec.and_then(|spec| spec.container.clone())?;
-    // Nobody needs them here.
+    // Do not expose registry credentials.
     spec.pull_auth = None;
     for mount in &mut spec.mounts {
         if mount.r#type() == MountType::Volume {
@@ -127,14 +127,14 @@ mod tests {
     use crate::tasks::expanded::expand;
 
     #[test]
-    fn people_are_told_of_a_task_as_of_a_container() {
+    fn a_task_emits_the_events_of_a_container() {
         use ContainerPhase::{Created, Exited, Running};
         let phases = [None, Some(Created), Some(Running), Some(Exited), None];
-        let all = phases.windows(2).flat_map(|pair| told(pair[0], pair[1]));
+        let all = phases.windows(2).flat_map(|pair| event_actions(pair[0], pair[1]));
         assert!(all.eq(&["create", "start", "die", "destroy"]));
-        // However much was missed.
-        assert_eq!(told(None, Some(Exited)), ["create", "start", "die"]);
-        assert!(told(Some(Running), Some(Running)).is_empty());
+        // Skipped phases still produce their events.
+        assert_eq!(event_actions(None, Some(Exited)), ["create", "start", "die"]);
+        assert!(event_actions(Some(Running), Some(Running)).is_empty());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The handle, over the fakes of runtime and data plane, which outlive it as containers do.
+//! Tests of `Containers` with a fake runtime and data plane, which survive a simulated restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::runtime::fake::{FakeRuntime, Fuse};
 use crate::runtime::people::Image;
 use crate::runtime::{ExecConfig, ExecOutput};
 
-/// What is left when a process ends.
+/// The host state that survives a swarmd restart.
 struct Host {
     dir: TempDir,
     runtime: Arc<FakeRuntime>,
@@ -99,7 +99,7 @@ const FORCE: Remove = Remove {
 };
 
 #[tokio::test]
-async fn a_container_lives_from_its_making_to_its_removal_and_leaves_nothing() {
+async fn a_full_container_lifecycle_leaves_nothing_behind() {
     let host = Host::new();
     let containers = host.open().await;
     let mut events = containers.events().next;
@@ -141,9 +141,9 @@ async fn a_container_lives_from_its_making_to_its_removal_and_leaves_nothing() {
     assert!(host.runtime.look(|state| state.containers.is_empty()));
     let records = std::fs::read_dir(host.dir.path().join("containers/containers")).unwrap();
     assert_eq!(records.count(), 0);
-    let mut told = Vec::new();
+    let mut emitted = Vec::new();
     while let Ok(event) = events.try_recv() {
-        told.push(format!("{} {}", event.kind.as_str(), event.action));
+        emitted.push(format!("{} {}", event.kind.as_str(), event.action));
     }
     let expected = [
         "container create",
@@ -155,11 +155,11 @@ async fn a_container_lives_from_its_making_to_its_removal_and_leaves_nothing() {
         "container stop",
         "container destroy",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(emitted, expected);
 }
 
 #[tokio::test]
-async fn the_next_process_finds_what_runs_and_does_not_disturb_it() {
+async fn a_restarted_daemon_adopts_running_containers_undisturbed() {
     let host = Host::new();
     let containers = host.open().await;
     let ports = vec![PublishedBinding {
@@ -192,7 +192,7 @@ async fn the_next_process_finds_what_runs_and_does_not_disturb_it() {
 }
 
 #[tokio::test]
-async fn after_a_reboot_the_rule_says_what_runs() {
+async fn after_a_reboot_the_restart_policy_decides_which_containers_start() {
     let host = Host::new();
     let containers = host.open().await;
     for (name, when) in [("no", RestartWhen::No), ("always", RestartWhen::Always)] {
@@ -219,7 +219,7 @@ async fn after_a_reboot_the_rule_says_what_runs() {
     host.runtime.wait_for(running).await;
     let lost = containers.wait("no", WaitUntil::NotRunning).unwrap().await;
     assert_eq!(lost.code, 255);
-    // It is on its way: who asks for it now finds it running.
+    // The restart is in progress, so a start request finds the container running.
     assert!(!containers.start("always").await.unwrap());
     assert_eq!(phase(&containers, "always"), ContainerPhase::Running);
 }
@@ -311,7 +311,7 @@ async fn a_volume_is_in_use_while_the_runtime_has_a_container_that_mounts_it() {
     let id = containers.create(new).await.unwrap().container.id.clone();
     containers.start("db").await.unwrap();
     containers.close().await;
-    // Only the runtime knows of it, as of a task while the agent does not run.
+    // Only the runtime knows the container, as with a task while the agent is not running.
     std::fs::remove_file(host.dir.path().join("containers/containers").join(&id)).unwrap();
     let containers = host.open().await;
     assert_eq!(
@@ -327,7 +327,7 @@ async fn a_volume_is_in_use_while_the_runtime_has_a_container_that_mounts_it() {
 }
 
 #[tokio::test]
-async fn a_volume_is_in_use_as_soon_as_a_task_has_taken_it() {
+async fn a_volume_is_in_use_as_soon_as_a_task_has_acquired_it() {
     use crate::volumes::TaskVolumes as _;
     let host = Host::new();
     let containers = host.open().await;
@@ -339,15 +339,15 @@ async fn a_volume_is_in_use_as_soon_as_a_task_has_taken_it() {
         source: "data".to_owned(),
         ..Mount::default()
     };
-    containers.take(&task, &mount).await.unwrap();
+    containers.acquire(&task, &mount).await.unwrap();
     let error = containers.remove_volume("data", false).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Conflict);
-    containers.give_back(&task).await;
+    containers.release(&task).await;
     containers.remove_volume("data", false).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_cannot_be_made_leaves_nothing() {
+async fn a_failed_create_leaves_nothing_behind() {
     let host = Host::new();
     let containers = host.open().await;
     let mut missing = named("web");
@@ -378,7 +378,7 @@ async fn what_cannot_be_made_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_container_comes_to_a_bridge_and_leaves_it_while_it_runs() {
+async fn a_running_container_connects_to_and_disconnects_from_a_bridge() {
     let host = Host::new();
     let containers = host.open().await;
     let mine = BridgeNetwork {
@@ -431,7 +431,7 @@ async fn a_container_comes_to_a_bridge_and_leaves_it_while_it_runs() {
 }
 
 #[tokio::test]
-async fn a_container_has_anothers_network_while_that_runs() {
+async fn sharing_a_network_namespace_needs_a_running_container() {
     let host = Host::new();
     let containers = host.open().await;
     containers.create(named("web")).await.unwrap();
@@ -509,19 +509,19 @@ async fn requests_to_one_container_at_once_are_all_answered() {
     let asked: Vec<_> = (0..100).map(ask).collect();
     let all = async {
         for one in asked {
-            // Some come when it does not run, or has another name: they are told so.
+            // Some requests fail because the container is stopped or renamed at that moment.
             let _ = one.await.unwrap();
         }
     };
     tokio::time::timeout(Duration::from_secs(60), all)
         .await
-        .expect("nobody waits for ever");
+        .expect("every request completes");
     containers.remove("web", FORCE).await.unwrap();
     assert!(host.dataplane.look(|state| state.sandboxes.is_empty()));
 }
 
 #[tokio::test]
-async fn a_volume_that_is_there_is_not_made_again() {
+async fn creating_an_existing_volume_keeps_its_data() {
     let host = Host::new();
     let containers = host.open().await;
     let files = Volume {

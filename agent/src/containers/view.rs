@@ -1,4 +1,4 @@
-//! Containers, volumes and networks as people ask for them.
+//! Read-only views of containers, exec instances, volumes and networks, for API responses.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,23 +9,23 @@ use swarm_proto::v1::{BridgeNetwork, Container, ContainerPhase, Task, Volume};
 use crate::owner::Owner;
 use crate::tasks::expanded::EnvTemplate;
 
-/// A container as it is now.
+/// A snapshot of a container.
 #[derive(Clone, Debug)]
 pub struct ContainerView {
-    /// Whose it is: what the runtime knows it by.
+    /// The container's owner, which identifies it in the runtime.
     pub owner: Owner,
-    /// 64 hex digits.
+    /// Docker ID: 64 hex digits.
     pub docker_id: String,
-    /// All that is kept of it. In its spec, each volume and each mount of other containers is a mount.
+    /// The record. Its spec's mounts include volumes and mounts inherited from other containers.
     pub container: Arc<Container>,
-    /// The task that it is of, if it is no person's own: the managers decide on it.
+    /// The container's task; `None` for a standalone container.
     pub task: Option<Arc<Task>>,
     /// The task's environment, if the one in the spec has placeholders: see [`Self::env`].
     pub env_template: Option<Arc<EnvTemplate>>,
 }
 
 impl ContainerView {
-    /// Returns its environment variables. Expands those of a task, to at most 2 MiB.
+    /// Returns the environment variables. Expands a task's templates, to at most 2 MiB.
     #[must_use]
     pub fn env(&self) -> Vec<String> {
         let expanded = self.env_template.as_ref().and_then(|env| env.expand().ok());
@@ -33,7 +33,7 @@ impl ContainerView {
         expanded.or_else(stored).unwrap_or_default()
     }
 
-    /// How far it is.
+    /// Returns the lifecycle phase.
     #[must_use]
     pub fn phase(&self) -> ContainerPhase {
         self.container
@@ -42,7 +42,7 @@ impl ContainerView {
             .map_or(ContainerPhase::Created, |progress| progress.phase())
     }
 
-    /// Its first process is there: it runs, or is paused.
+    /// Whether the main process exists: the container is running or paused.
     #[must_use]
     pub fn is_running(&self) -> bool {
         matches!(
@@ -57,73 +57,73 @@ impl ContainerView {
 pub struct Ended {
     /// Its exit code.
     pub code: i32,
-    /// Why it could not be waited for any longer; empty if it ended.
+    /// The reason why the wait was aborted; empty if the container exited.
     pub error: String,
 }
 
-/// A process in a container: also after its end, for a while.
+/// A snapshot of an exec instance, which may have ended.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExecView {
-    /// 64 hex digits.
+    /// Exec ID: 64 hex digits.
     pub id: String,
     /// `docker_id` of its container.
     pub container: String,
-    /// As given.
+    /// The client's request as JSON.
     pub docker_config: String,
     /// Program and arguments.
     pub command: Vec<String>,
-    /// It has a terminal.
+    /// Whether the process has a terminal.
     pub tty: bool,
-    /// Other than the container's.
+    /// The user to run as; empty = the container's user.
     pub user: String,
-    /// It was started and has not ended.
+    /// Whether the process is running.
     pub running: bool,
-    /// `None` until it has ended.
+    /// Exit code; `None` until the process has ended.
     pub exit_code: Option<i32>,
-    /// 0 until it is known.
+    /// PID; 0 until known.
     pub pid: i32,
 }
 
 /// A volume.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VolumeView {
-    /// As kept.
+    /// The stored record.
     pub volume: Volume,
-    /// Where its files are on this node.
+    /// Path of its data on this node.
     pub path: PathBuf,
-    /// Containers that name it, whether they run or not.
+    /// Containers that use it, running or not.
     pub used_by: Vec<ContainerId>,
 }
 
-/// What a network of this node's own is made with.
+/// The driver of a node-local network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkDriver {
-    /// "bridge"
+    /// A Linux bridge: "bridge".
     Bridge,
-    /// The node's own network: "host".
+    /// Host networking: "host".
     Host,
-    /// No network at all: "none", of driver "null".
+    /// No networking: driver "null" of the network "none".
     Null,
 }
 
-/// A network of this node's own.
+/// A node-local network.
 #[derive(Clone, Debug)]
 pub struct NetworkView {
-    /// What it is.
+    /// The driver.
     pub driver: NetworkDriver,
-    /// 64 hex digits.
+    /// Docker ID: 64 hex digits.
     pub docker_id: String,
-    /// As kept, with the pool that it has.
+    /// The stored record, including its address pool.
     pub network: BridgeNetwork,
-    /// Containers on it that run now.
+    /// The running containers that are connected to it.
     pub containers: Vec<ContainerView>,
 }
 
-/// What was removed because nobody used it.
+/// The result of a prune request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// `docker_id`s or names.
+    /// The `docker_id`s or names of the removed objects.
     pub removed: Vec<String>,
-    /// Bytes.
+    /// Disk space reclaimed, in bytes.
     pub reclaimed: u64,
 }

@@ -1,8 +1,9 @@
-//! The only path that removes a volume, and the list of users that guards it.
+//! The only code path that removes a volume, and the in-use check that guards it.
 //!
-//! A volume is in use while a standalone container or a task names it, while a container that is being created has taken it,
-//! and while the runtime has a container that mounts it. The last of these holds when the agent does not run, as on a locked
-//! manager, and when a templated name would expand differently today.
+//! A volume is in use while a standalone container or a task names it, while a container that is
+//! being created has acquired it, and while the runtime has a container that mounts it. The last
+//! check also works when the agent is not running, as on a locked manager, and when a templated
+//! name would now expand differently.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use super::ContainerError;
 use super::shared::{Shared, volumes_of};
 use super::volumes::{Users, in_use};
 use crate::runtime::deletion;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 
 /// Returns the users of every volume that has any.
 pub(crate) fn users(shared: &Shared) -> Users {
@@ -21,10 +22,10 @@ pub(crate) fn users(shared: &Shared) -> Users {
     let mut add = |name: &str, id: &str| {
         users.entry(name.to_owned()).or_default().insert(id.into());
     };
-    for view in shared.roster.all() {
+    for view in shared.registry.all() {
         volumes_of(&view.container).for_each(|name| add(name, &view.container.id));
     }
-    for view in shared.roster.tasks() {
+    for view in shared.registry.tasks() {
         wanted_by(&view).for_each(|name| add(name, &view.task.id));
     }
     for (name, ids) in shared.mounted_by_runtime.lock().iter() {
@@ -33,7 +34,7 @@ pub(crate) fn users(shared: &Shared) -> Users {
     users
 }
 
-/// The named volumes of a task whose container is still to be created.
+/// Returns the named volumes of a task whose container is not created yet.
 fn wanted_by(view: &TaskView) -> impl Iterator<Item = &str> {
     let is_starting = view.status.state() < TaskState::Ready;
     let spec = view.task.spec.as_ref().filter(|_| is_starting);
@@ -46,7 +47,7 @@ fn wanted_by(view: &TaskView) -> impl Iterator<Item = &str> {
 /// Reads from the runtime which containers mount which volumes.
 ///
 /// # Errors
-/// The runtime cannot tell.
+/// Fails if the runtime cannot list its containers' mounts.
 pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError> {
     let sources = shared.runtime.bind_sources().await;
     let mut users = Users::new();
@@ -60,21 +61,23 @@ pub(crate) async fn refresh_users(shared: &Shared) -> Result<(), ContainerError>
     Ok(())
 }
 
-/// Records that the runtime has removed a container, and unmounts the volumes that it was the last to use.
+/// Records that the runtime has removed a container, and unmounts the volumes that it was the last
+/// to use.
 pub(crate) async fn release(shared: &Shared, id: &ContainerId) {
     shared.mounted_by_runtime.lock().retain(|_, users| {
         users.remove(id);
         !users.is_empty()
     });
-    shared.volumes.give_back(id).await;
+    shared.volumes.release(id).await;
 }
 
-/// Removes a volume with its data. `leaving` is a container that is being removed, and whose record does not count as a use.
+/// Removes a volume with its data. `leaving` is a container that is being removed, and whose record
+/// does not count as a use.
 ///
 /// The name is free on return. A long deletion finishes in the background.
 ///
 /// # Errors
-/// It does not exist, it is in use (`Conflict`), or its files cannot be deleted.
+/// Fails if the volume does not exist, is in use (`Conflict`), or its files cannot be deleted.
 pub(crate) async fn remove(
     shared: &Shared,
     name: &str,
@@ -90,7 +93,7 @@ pub(crate) async fn remove(
     }
     let removed = shared.volumes.detach(name).await?;
     drop(uses);
-    shared.tell_volume(name, "destroy");
+    shared.emit_volume_event(name, "destroy");
     deletion::delete(removed).await.map_err(|error| {
         ContainerError::failed(format!(
             "remove {name}: the volume is removed, but some of its files are left: {error}"
@@ -109,7 +112,7 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
             continue;
         }
         if let Err(error) = remove(shared, name, Some(container)).await {
-            tracing::info!(volume = %name, %error, "an anonymous volume outlives its container");
+            tracing::info!(volume = %name, %error, "an anonymous volume was not removed with its container");
         }
     }
 }
@@ -117,7 +120,7 @@ pub(crate) async fn remove_anonymous(shared: &Shared, names: &[String], containe
 /// Returns the volumes that a container mounts without having named them.
 pub(crate) fn unnamed_volumes(container: &Container) -> Vec<String> {
     let named: BTreeSet<&str> = container.named_volumes.iter().map(String::as_str).collect();
-    // A record from feature level 7 has no list, but the request that it keeps has the names.
+    // Records from feature level 7 have no such list, but their stored request contains the names.
     let is_named = |name: &str| named.contains(name) || container.docker_config.contains(name);
     let unnamed = volumes_of(container).filter(|name| !is_named(name));
     unnamed.map(str::to_owned).collect()

@@ -1,7 +1,8 @@
 //! Volumes of this node: directories that outlive containers.
 //!
-//! One with options is a mount of its own (a disk, NFS, another directory), made when its first container starts and ended
-//! with the last. Only [`super::volume_removal`] removes one.
+//! A volume with options is a mount (a disk, NFS or another directory). It is mounted when its
+//! first container starts and unmounted when the last one stops. Only [`super::volume_removal`]
+//! removes volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,27 +21,28 @@ use swarm_proto::v1::{Volume, VolumeOwnership};
 use tokio::sync::Notify;
 
 use super::ContainerError;
-use super::kept::Kept;
+use super::store::RecordStore;
 use crate::runtime::tree;
 
 /// The only driver.
 pub(crate) const LOCAL: &str = "local";
-/// Label of volumes that nobody has named: `docker volume prune` looks for it.
+/// Label of anonymous volumes, which `docker volume prune` looks for.
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// A volume's name is a directory's.
+/// Maximum length of a volume name, which is also a directory name.
 const NAME_MAX: usize = 255;
-/// Prefix of the directory of a removed volume until its files are deleted. No volume name starts with a dot.
+/// Prefix of the directory of a removed volume until its files are deleted. No volume name starts
+/// with a dot.
 const REMOVED: &str = ".removed-";
 
 /// The containers that use each volume, by volume name.
 pub(crate) type Users = BTreeMap<String, BTreeSet<ContainerId>>;
 
-/// All of them.
+/// All volumes of this node.
 pub(crate) struct Volumes {
     dir: PathBuf,
-    kept: Kept<Volume>,
+    store: RecordStore<Volume>,
     known: Mutex<BTreeMap<String, Volume>>,
-    /// The containers that have taken each volume and have not given it back.
+    /// The containers that have acquired each volume and not released it yet.
     taken: Mutex<Users>,
     /// Serialises mounting, unmounting and removal.
     mounting: tokio::sync::Mutex<()>,
@@ -51,12 +53,12 @@ pub(crate) struct Volumes {
 }
 
 impl Volumes {
-    /// `dir`: where their files are.
-    pub fn new(dir: PathBuf, kept: Kept<Volume>, records: Vec<Volume>) -> Self {
+    /// `dir` is the directory that holds the volumes' data.
+    pub fn new(dir: PathBuf, store: RecordStore<Volume>, records: Vec<Volume>) -> Self {
         let known = records.into_iter().map(|one| (one.name.clone(), one));
         Self {
             dir,
-            kept,
+            store,
             known: Mutex::new(known.collect()),
             taken: Mutex::default(),
             mounting: tokio::sync::Mutex::default(),
@@ -65,7 +67,7 @@ impl Volumes {
         }
     }
 
-    /// Where the files of this one are.
+    /// Returns the path of a volume's data.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name).join("_data")
     }
@@ -79,7 +81,8 @@ impl Volumes {
         found.ok_or_else(|| ContainerError::not_found(format!("get {name}: no such volume")))
     }
 
-    /// Makes it, if it is not there; true: it was not. Without a name it gets a random one.
+    /// Creates the volume unless it exists, and returns it with true if it is new. Generates a name
+    /// if it has none.
     pub async fn ensure(&self, mut volume: Volume) -> Result<(Volume, bool), ContainerError> {
         if volume.driver.is_empty() {
             LOCAL.clone_into(&mut volume.driver);
@@ -110,7 +113,7 @@ impl Volumes {
                 .mode(0o711)
                 .create(path.parent().unwrap_or(&path))?;
             std::fs::DirBuilder::new().recursive(true).create(&path)?;
-            // Whatever the umask says: users of containers are others than root.
+            // Override the umask: containers may run as users other than root.
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
         });
         made.await
@@ -119,7 +122,8 @@ impl Volumes {
         Ok((volume, true))
     }
 
-    /// Replaces the ownership of a volume by what `decide` returns. The caller keeps the volume from being removed.
+    /// Replaces the ownership of a volume by what `decide` returns. The caller keeps the volume
+    /// from being removed.
     pub async fn set_ownership(
         &self,
         name: &str,
@@ -139,7 +143,7 @@ impl Volumes {
     }
 
     async fn record(&self, volume: &Volume) -> Result<(), ContainerError> {
-        self.kept.write(&volume.name, volume).await?;
+        self.store.write(&volume.name, volume).await?;
         let old = (self.known.lock()).insert(volume.name.clone(), volume.clone());
         if old.and_then(|old| old.restriction()) != volume.restriction() {
             self.restrictions_changed.notify_one();
@@ -152,7 +156,7 @@ impl Volumes {
         path.strip_prefix(&self.dir).ok()?.iter().next()?.to_str()
     }
 
-    /// Returns the containers that have taken each volume.
+    /// Returns the containers that have acquired each volume.
     pub fn taken(&self) -> Users {
         self.taken.lock().clone()
     }
@@ -161,7 +165,7 @@ impl Volumes {
     /// volume with half of its files.
     ///
     /// # Errors
-    /// A container has taken it, or another file system is mounted inside it.
+    /// Fails if a container has acquired the volume or another file system is mounted inside it.
     pub(super) async fn detach(&self, name: &str) -> Result<PathBuf, ContainerError> {
         let _mounting = self.mounting.lock().await;
         if let Some(users) = self.taken.lock().get(name) {
@@ -187,7 +191,7 @@ impl Volumes {
                 point.display()
             )));
         }
-        if let Err(error) = self.kept.remove(name).await {
+        if let Err(error) = self.store.remove(name).await {
             let dir = self.dir.join(name);
             let _ = blocking(move || std::fs::rename(removed, dir)).await;
             return Err(error);
@@ -207,8 +211,9 @@ impl Volumes {
         removed.map(|entry| entry.path()).collect()
     }
 
-    /// Makes it ready for a container that starts; returns where it is. One that was removed by hand is made again.
-    pub async fn take(
+    /// Mounts the volume for a container if necessary, and returns its path. Recreates a directory
+    /// that was deleted manually.
+    pub async fn acquire(
         &self,
         name: &str,
         container: &ContainerId,
@@ -237,8 +242,9 @@ impl Volumes {
         Ok(path)
     }
 
-    /// The container that has taken these does not run any more. A mount that resists stays until the next one ends.
-    pub async fn give_back(&self, container: &ContainerId) {
+    /// Releases a container's volumes and unmounts those that are now unused. A failed unmount is
+    /// retried when the volume's next user stops.
+    pub async fn release(&self, container: &ContainerId) {
         let _mounting = self.mounting.lock().await;
         let mut unused = Vec::new();
         self.taken.lock().retain(|name, users| {
@@ -254,12 +260,12 @@ impl Volumes {
             }
             let path = self.path(&name);
             if let Err(error) = blocking(move || unmount(&path)).await {
-                tracing::warn!(volume = %name, %error, "a volume stays mounted");
+                tracing::warn!(volume = %name, %error, "cannot unmount a volume");
             }
         }
     }
 
-    /// Bytes in it.
+    /// Returns the size of a volume in bytes.
     pub async fn size(&self, name: &str) -> Result<u64, ContainerError> {
         self.get(name)?;
         let path = self.path(name);
@@ -312,18 +318,18 @@ fn check_name(name: &str) -> Result<(), ContainerError> {
     Ok(())
 }
 
-/// What mount(8) would be told.
+/// A volume's mount options, as for mount(8).
 #[derive(Debug, PartialEq)]
 struct Options {
     kind: String,
     device: String,
     flags: MsFlags,
-    /// For the file system itself.
+    /// Options specific to the file system.
     data: String,
 }
 
 impl Options {
-    /// `None`: a plain directory.
+    /// Parses the options. Returns `None` for a plain directory.
     fn parse(volume: &Volume) -> Result<Option<Self>, ContainerError> {
         let refuse = |text: String| {
             Err(ContainerError::invalid(format!(
@@ -378,7 +384,7 @@ impl Options {
             self.flags,
             Some(data.as_str()),
         )?;
-        // A bind takes its other options only when it is there.
+        // The kernel applies further flags to a bind mount only on a remount.
         let rest = self.flags - MsFlags::MS_REC;
         if bind && rest != MsFlags::MS_BIND {
             mount(
@@ -393,7 +399,7 @@ impl Options {
     }
 }
 
-/// Options that the kernel has as flags; false: it takes the flag away.
+/// Maps a mount option to its kernel flag, and whether it sets (true) or clears the flag.
 fn flag(word: &str) -> Option<(MsFlags, bool)> {
     Some(match word {
         "defaults" => (MsFlags::empty(), true),
@@ -417,7 +423,7 @@ fn flag(word: &str) -> Option<(MsFlags, bool)> {
     })
 }
 
-/// The kernel takes no names: "addr=nas.example" becomes an address.
+/// Resolves "addr=nas.example" to an IP address, because the kernel does not resolve names.
 fn with_address(data: &str) -> io::Result<String> {
     let words = data
         .split(',')
@@ -433,10 +439,10 @@ fn with_address(data: &str) -> io::Result<String> {
     Ok(words.collect::<io::Result<Vec<_>>>()?.join(","))
 }
 
-/// Ends the mounts of all volumes in this directory, for when no swarmd looks after them. What is mounted keeps its files.
+/// Unmounts all volumes in `dir`, for use while swarmd is not running. Deletes no data.
 ///
 /// # Errors
-/// The directory cannot be read, or a mount resists.
+/// Fails if the directory cannot be read or an unmount fails.
 pub fn unmount_all(dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -449,7 +455,7 @@ pub fn unmount_all(dir: &Path) -> io::Result<()> {
 }
 
 fn unmount(path: &Path) -> io::Result<()> {
-    // What is left mounted would lose its files with the directory.
+    // A mount that remained would lose its files when the directory is deleted.
     while is_mounted(path)? {
         umount2(path, MntFlags::MNT_DETACH)?;
     }
@@ -461,7 +467,8 @@ fn is_mounted(path: &Path) -> io::Result<bool> {
     Ok(real_path(path).is_some_and(|path| points.contains(&path)))
 }
 
-/// Resolves the links above `path`. A link at `path` itself stays: what it points to is not the volume's to unmount.
+/// Resolves symlinks in the parents of `path`. A symlink at `path` itself is not followed, because
+/// its target does not belong to the volume.
 fn real_path(path: &Path) -> Option<PathBuf> {
     Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
@@ -474,7 +481,7 @@ fn mount_points(path: &Path) -> io::Result<Vec<PathBuf>> {
     let table = std::fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
     let points = table.lines().filter_map(|line| line.split(' ').nth(4));
-    // The kernel writes a space as \040; volumes' names have none, directories above them may.
+    // The kernel escapes a space as \040. Volume names have none, but parent directories may.
     let points =
         points.map(|point| PathBuf::from(point.replace("\\040", " ").replace("\\134", "\\")));
     Ok(points.filter(|point| point.starts_with(&path)).collect())
@@ -496,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_those_of_mount() {
+    fn volume_options_are_parsed_like_mount_options() {
         assert_eq!(with(&[]), Ok(None));
         let bind = with(&[("type", "none"), ("device", "/srv"), ("o", "bind,ro")])
             .unwrap()
@@ -519,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_directories() {
+    fn volume_names_must_be_valid_directory_names() {
         for good in ["v1", "a.b-c_d", "0x"] {
             assert_eq!(check_name(good), Ok(()));
         }

@@ -1,12 +1,11 @@
-//! Statuses on their way to the managers.
+//! Queue of task statuses for the managers.
 //!
-//! Keeps the newest status of each task until a manager has acknowledged it,
-//! so it is bounded by the number of tasks. States only rise: a newer status
-//! replaces one that was not sent yet. After a reconnect everything that is
-//! unacknowledged is sent again; merging is idempotent.
+//! Keeps the newest status of each task until a manager acknowledges it, so the queue is bounded by
+//! the number of tasks. States only advance: a newer status replaces an unsent one. After a
+//! reconnect, all unacknowledged statuses are resent; merging them is idempotent.
 //!
-//! What only says how far a start is waits while a report is on its way, and is
-//! mostly overtaken by what follows: it would cost a write of the raft group each.
+//! Mere progress updates wait while a report is in flight, and a later status usually replaces
+//! them. Each would otherwise cost a Raft write.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +16,13 @@ use swarm_proto::defaults::REPORTS_AHEAD;
 use swarm_proto::v1::{Reason, StatusReport, TaskState, TaskStatus, TaskStatusUpdate};
 use tokio::sync::Notify;
 
-/// Encoded bytes of updates in one report; far below the message limit.
+/// Maximum encoded bytes of updates in one report; far below the message limit.
 const REPORT_MAX: usize = 256 << 10;
 
 /// Reports that may be unacknowledged in one session.
 const AHEAD: u64 = REPORTS_AHEAD as u64;
 
-/// Statuses that one start of the agent can report, in their order: more than it ever will.
+/// Range of order numbers reserved for each start of the agent; more than it can use.
 const PER_START: u64 = 1 << 40;
 
 /// The queue, shared by the tasks that fill it and the session that empties it.
@@ -34,7 +33,8 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// For the agent's life of this number; what an earlier one has reported comes before.
+    /// Creates the queue for the agent's start number `starts`. Its statuses are ordered after
+    /// those of earlier starts.
     #[must_use]
     pub fn new(starts: u64) -> Self {
         let queue = Queue {
@@ -53,44 +53,44 @@ impl Reporter {
         self.changed.notify_one();
     }
 
-    /// Adds `reason` to the task's later statuses, while it runs and has no other one.
+    /// Adds `reason` to the task's later RUNNING statuses that have no reason of their own.
     pub fn note(&self, task: &TaskId, reason: Reason) {
         self.queue.lock().notes.insert(task.clone(), reason);
     }
 
-    /// The task is gone from the managers' store: nobody waits for its status.
+    /// Drops the status of a task that is no longer in the managers' store.
     pub fn forget(&self, task: &TaskId) {
         self.queue.lock().forget(task);
     }
 
-    /// Returns when there may be something to send. For one waiter.
+    /// Waits until there may be something to send. Supports one waiter.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Has the waiter look again.
+    /// Wakes the waiter.
     pub fn wake(&self) {
         self.changed.notify_one();
     }
 
-    /// The next report of this session, if anything waits.
+    /// Returns the next report, if one is ready to be sent.
     pub fn next_report(&self) -> Option<StatusReport> {
         self.queue.lock().next_report()
     }
 
-    /// Whether something waits to be sent in this session.
+    /// Whether a status has not been sent in this session yet.
     pub fn has_unsent(&self) -> bool {
         !self.queue.lock().unsent.is_empty()
     }
 
-    /// A manager has committed everything up to this sequence of this session.
+    /// Records that the manager has committed this session's reports up to `sequence`.
     pub fn acknowledged(&self, sequence: u64) {
         self.queue.lock().acknowledged(sequence);
-        // What has waited for it.
+        // Deferred statuses may be sent now.
         self.changed.notify_one();
     }
 
-    /// A new session begins: everything unacknowledged is sent again.
+    /// Marks all unacknowledged statuses as unsent, for a new session.
     pub fn restart(&self) {
         self.queue.lock().restart();
         self.changed.notify_one();
@@ -106,9 +106,9 @@ impl Reporter {
 #[derive(Debug)]
 struct Entry {
     status: TaskStatus,
-    /// Place in the order of changes.
+    /// Position in the order of changes.
     order: u64,
-    /// The report it was sent in, in this session.
+    /// Sequence number of the report that carried it in this session.
     sent_in: Option<u64>,
 }
 
@@ -121,11 +121,11 @@ struct Queue {
     notes: BTreeMap<TaskId, Reason>,
     next_order: u64,
     last_sequence: u64,
-    /// Of the newest report that was acknowledged in this session.
+    /// Sequence number of the newest acknowledged report in this session.
     acked_sequence: u64,
 }
 
-/// Whether somebody may act on this status. ACCEPTED, PREPARING and STARTING only tell people what goes on.
+/// Whether managers may act on this status. ACCEPTED, PREPARING and STARTING are informational.
 fn urgent(status: &TaskStatus) -> bool {
     !matches!(
         status.state(),
@@ -201,7 +201,7 @@ impl Queue {
     }
 
     fn acknowledged(&mut self, sequence: u64) {
-        // A manager that acknowledges what was not sent makes no room.
+        // Ignore the part of an acknowledgement that covers reports not yet sent.
         let sequence = sequence.min(self.last_sequence);
         self.acked_sequence = self.acked_sequence.max(sequence);
         self.entries
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_reported_later_has_a_higher_order_over_restarts() {
+    fn status_order_increases_across_restarts() {
         let mut last = 0;
         for starts in [1, 2, 3] {
             let reporter = Reporter::new(starts);
@@ -258,7 +258,7 @@ mod tests {
                 let order = report.updates[0].status.as_ref().unwrap().order;
                 assert!(order > last, "{order} after {last}");
                 last = order;
-                // Sent again, it is what it was.
+                // A resent status keeps its order.
                 reporter.restart();
                 assert_eq!(reporter.next_report().unwrap().updates, report.updates);
             }
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_reports_are_on_their_way_and_the_rest_goes_together() {
+    fn reports_in_flight_are_bounded_and_the_rest_is_batched() {
         let mut queue = Queue::default();
         let running = || status(TaskState::Running);
         let mut sent = 0;
@@ -275,7 +275,7 @@ mod tests {
             sent += u64::from(queue.next_report().is_some());
         }
         assert_eq!(sent, AHEAD);
-        // Never sent: it makes no room.
+        // An acknowledgement beyond the last report is clamped.
         queue.acknowledged(u64::MAX - 1);
         assert_eq!(queue.acked_sequence, AHEAD);
         queue.restart();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_waits_for_the_report_on_its_way_and_what_matters_does_not() {
+    fn progress_waits_for_the_report_in_flight_but_urgent_statuses_do_not() {
         let mut queue = Queue::default();
         let (a, b) = (TaskId::from("a"), TaskId::from("b"));
         queue.push(&a, status(TaskState::Preparing));
@@ -342,7 +342,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is lost on the way, after quiet and one good session the manager has every newest status.
+        /// Despite lost reports, one successful session delivers the newest status of every task.
         #[test]
         fn every_newest_status_arrives(
             steps in prop::collection::vec((0..4u8, 0..3u8, 0..10i32), 0..60)

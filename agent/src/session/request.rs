@@ -1,20 +1,20 @@
-//! What the worker is asked by the session and by the agent's owner.
+//! Requests to the worker loop.
 
 use tokio::sync::oneshot;
 
-use crate::assignments::held::{AssignmentSet, SetError};
+use crate::assignments::state::{AssignmentSet, SetError};
 use crate::assignments::store::LocalError;
 
-/// What the session and the agent's owner ask of the worker.
+/// A request to the worker from the session or from [`crate::Agent`].
 pub(crate) enum Request {
     Apply(AssignmentSet, oneshot::Sender<Result<(), ApplyError>>),
-    /// Answered when no task is left.
+    /// Remove all tasks, and respond when none is left.
     Leave(oneshot::Sender<()>),
-    /// The cluster has removed this node: as if it left, but nobody waits for it.
+    /// Like `Leave` without a response, for when the cluster has removed this node.
     End,
 }
 
-/// Why the worker did not take a set.
+/// The reason why the worker did not apply a set.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error(transparent)]

@@ -1,10 +1,11 @@
-//! Performs what [`super::machine`] decides: one loop for each task.
+//! Performs the actions of [`super::machine`], in one loop per task.
 //!
 //! Holds no state of its own but the steps in flight. When the agent stops,
 //! waits and pulls are dropped, steps that touch the kernel are finished, and
 //! the container is left running.
 
-use std::net::{IpAddr, Ipv4Addr};
+mod prepare;
+
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -12,49 +13,39 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use swarm_proto::defaults::FILE_MODE;
-use swarm_proto::names::file_path;
-use swarm_proto::v1::{
-    GetTaskFileRequest, MountType, NodeDescription, ObjectKind, PortConfig, Task, TaskStatus,
-};
+use swarm_proto::v1::{NodeDescription, PortConfig, Task, TaskStatus};
 use swarm_proto::{NodeId, TaskId};
 use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
 
-use super::board::{Board, TaskView};
+use self::prepare::{create, pull, sandbox};
+use super::status_cache::{StatusCache, TaskView};
 use super::expanded::{Expanded, expand};
 use super::health;
-use super::machine::{Action, Event, Machine, Prepare, StepFailure, Wish};
-use super::spec::{container_config, container_spec, sandbox_spec, stop_grace};
-use super::turn::Turn;
-use crate::assignments::held::networks_of;
+use super::machine::{Action, Event, Machine, Prepare, StepFailure, DesiredState};
+use super::spec::stop_grace;
+use super::fair_lock::FairLock;
+use crate::assignments::state::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
-use crate::attachments::Link;
-use crate::host_files::HostFiles;
-use crate::network::{Dataplane, NetworkError, Sandbox};
+use crate::attachments::ManagerLink;
+use crate::network::{Dataplane, Sandbox};
 use crate::owner::Owner;
-use crate::runtime::{ContainerFile, Exit, Runtime, RuntimeError};
+use crate::runtime::{Exit, Runtime, RuntimeError};
 use crate::session::reporter::Reporter;
-use crate::timing::{FINISH_MAX, KILL_MAX, RETRY, RETRY_MAX, WITHDRAWAL_MAX};
-use crate::volumes::{TaskVolumes, make_source, unmounted};
+use crate::timing::{SHUTDOWN_TIMEOUT, KILL_TIMEOUT, RETRY, RETRY_MAX, WITHDRAWAL_TIMEOUT};
+use crate::volumes::TaskVolumes;
 
-/// Attempts at a step that may succeed when tried again.
-const ATTEMPTS: u32 = 3;
-/// Bytes of secrets, configs and expanded environment that a task may hold in memory while another task fetches its own.
-const SMALL_FILES_MAX: usize = 256 << 10;
-
-/// Lets pulls and image garbage collection exclude each other.
+/// Mutual exclusion between pulls and image garbage collection.
 ///
-/// Only pulls: an image that is there stays as long as a task on the board names it, however long the
-/// task waits for something else.
+/// Only pulls need the lock: a pulled image is kept as long as a task in the status cache uses it,
+/// however long that task waits for something else.
 #[derive(Debug, Default)]
 pub(crate) struct Images {
-    /// Read: an image is pulled. Write: images are collected.
+    /// Read-locked during a pull, write-locked during garbage collection.
     pub lock: Arc<RwLock<()>>,
-    /// A reader has gone.
+    /// Notified when a read lock is released.
     pub released: Notify,
 }
 
@@ -78,41 +69,41 @@ impl Drop for Pulling {
     }
 }
 
-/// What every task's loop needs.
+/// Dependencies shared by all task loops.
 pub(crate) struct Deps {
-    /// Held while a task's secrets and configs are fetched and, if they and its expanded environment are large, until its
-    /// container has them.
-    pub files_turn: Turn,
+    /// Held while a task fetches its secrets and configs. If they and its expanded environment are
+    /// large, held until its container is created.
+    pub files_lock: FairLock,
     pub node: NodeId,
-    /// What the node says of itself.
+    /// The node's description, for templates.
     pub description: watch::Receiver<NodeDescription>,
     pub runtime: Arc<dyn Runtime>,
     pub dataplane: Arc<dyn Dataplane>,
     pub local: LocalStore,
     pub reporter: Arc<Reporter>,
-    pub board: Arc<Board>,
+    pub status_cache: Arc<StatusCache>,
     pub programmed: watch::Receiver<Programmed>,
     pub images: Arc<Images>,
-    pub link: Link,
+    pub link: ManagerLink,
     pub volumes: Arc<dyn TaskVolumes>,
 }
 
-/// What the managers want of a task.
+/// A task as last assigned, and whether it has since been unassigned.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct Assignment {
     pub task: Arc<Task>,
     pub removed: bool,
 }
 
-/// What comes back from a step.
+/// The result of a step.
 enum Done {
     Event(Event),
-    /// The record was saved (or not); these events waited for it.
+    /// The result of saving the record, and the follow-ups that waited for it.
     Saved(Result<(), StepFailure>, Vec<AfterSave>),
     Nothing,
 }
 
-/// What follows when the record is on disk.
+/// A follow-up that needs the record to be on disk.
 enum AfterSave {
     Start,
     Finish(Box<TaskStatus>),
@@ -122,20 +113,20 @@ struct Driver {
     id: TaskId,
     deps: Arc<Deps>,
     machine: Machine,
-    wanted: watch::Receiver<Wanted>,
-    /// The wanted task with its templates expanded, which is the only form that steps and the board get.
+    wanted: watch::Receiver<Assignment>,
+    /// The task with its templates expanded, the only form that steps and the status cache get.
     expanded: Result<Expanded, String>,
     steps: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// What steps have to say before they are done.
+    /// Intermediate events from steps in flight.
     notes: (mpsc::UnboundedSender<Event>, mpsc::UnboundedReceiver<Event>),
-    /// Ends waits that may be ended when the agent stops.
+    /// Cancels the interruptible waits when the agent stops.
     stop: CancellationToken,
     /// Ends a pull and the wait for networks.
     prepare: CancellationToken,
     /// Ends health checks.
     running: CancellationToken,
     sandbox: Arc<Mutex<Option<Sandbox>>>,
-    /// The state that was shown last, and since when.
+    /// The last published state, and when the task entered it.
     since: (i32, prost_types::Timestamp),
     dirty: bool,
     saving: bool,
@@ -146,7 +137,7 @@ struct Driver {
 pub(crate) async fn drive(
     deps: Arc<Deps>,
     machine: Machine,
-    wanted: watch::Receiver<Wanted>,
+    wanted: watch::Receiver<Assignment>,
     cancel: CancellationToken,
 ) -> bool {
     let stop = CancellationToken::new();
@@ -187,15 +178,15 @@ pub(crate) async fn drive(
                 if changed.is_err() {
                     break;
                 }
-                driver.take_wish();
+                driver.update_desired();
             }
             () = cancel.cancelled() => break,
         }
     }
     driver.stop.cancel();
     let finish = async { while driver.steps.next().await.is_some() {} };
-    if tokio::time::timeout(FINISH_MAX, finish).await.is_err() {
-        tracing::warn!("steps in flight are left to the next start of the agent");
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+        tracing::warn!("steps did not finish before shutdown; the next start resumes them");
     }
     false
 }
@@ -209,15 +200,15 @@ impl Driver {
         }
     }
 
-    fn take_wish(&mut self) {
+    fn update_desired(&mut self) {
         let wanted = self.wanted.borrow_and_update().clone();
         self.expanded = expand(
             &self.deps.node,
             &self.deps.description.borrow(),
             &wanted.task,
         );
-        let wish = Wish::of(&wanted.task, wanted.removed);
-        let actions = self.machine.on(Event::Wanted(wish));
+        let target = DesiredState::of(&wanted.task, wanted.removed);
+        let actions = self.machine.on(Event::Desired(target));
         self.perform_all(actions);
         self.show();
     }
@@ -248,7 +239,7 @@ impl Driver {
             (AfterSave::Start, Ok(())) => Event::StartSaved,
             (AfterSave::Start, Err(failure)) => Event::SaveFailed(failure.clone()),
             (AfterSave::Finish(status), _) => {
-                // The managers must know, even when the disk does not.
+                // Report the terminal status even if it could not be saved.
                 self.report(*status);
                 Event::Finished
             }
@@ -270,8 +261,8 @@ impl Driver {
             status,
             running: self.machine.is_running(),
         };
-        let before = self.deps.board.set(&self.id, now.clone());
-        self.deps.volumes.saw(before.as_ref(), Some(&now));
+        let before = self.deps.status_cache.set(&self.id, now.clone());
+        self.deps.volumes.task_changed(before.as_ref(), Some(&now));
     }
 
     fn report(&self, mut status: TaskStatus) {
@@ -320,10 +311,10 @@ impl Driver {
                     }
                 });
             }
-            Action::EnsureSandbox { patient } => {
+            Action::EnsureSandbox { retry_forever } => {
                 let (cancel, slot) = (self.prepare.clone(), self.sandbox.clone());
                 self.step("sandbox", async move {
-                    Done::Event(match sandbox(&deps, &task, patient, &cancel).await {
+                    Done::Event(match sandbox(&deps, &task, retry_forever, &cancel).await {
                         None => Event::SandboxAbandoned,
                         Some(Ok(sandbox)) => {
                             let ports: Vec<PortConfig> = sandbox.host_ports.clone();
@@ -361,10 +352,10 @@ impl Driver {
             Action::CheckHealth { passed } => {
                 let running = self.running.clone();
                 let notes = self.notes.0.clone();
-                // Nobody listens when the agent stops.
-                let say = move |event| drop(notes.send(event));
+                // The receiver is gone when the agent stops.
+                let notify = move |event| drop(notes.send(event));
                 self.step("health", async move {
-                    let watch = health::watch(&*deps.runtime, &task, passed, say);
+                    let watch = health::watch(&*deps.runtime, &task, passed, notify);
                     tokio::select! {
                         () = running.cancelled() => Done::Nothing,
                         event = watch => Done::Event(event),
@@ -376,22 +367,22 @@ impl Driver {
                 self.step("withdrawal", async move {
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        () = tokio::time::sleep(WITHDRAWAL_MAX) => Done::Event(Event::WaitedEnough),
+                        () = tokio::time::sleep(WITHDRAWAL_TIMEOUT) => Done::Event(Event::WithdrawalTimedOut),
                     }
                 });
             }
-            Action::AwaitUnserved => {
+            Action::AwaitOutOfRotation => {
                 let stop = self.stop.clone();
                 let (id, networks) = (self.id.clone(), networks_of(&task));
                 let mut programmed = deps.programmed.clone();
                 self.step("out of balancing", async move {
-                    let out = programmed.wait_for(|told| {
-                        let mut views = networks.iter().filter_map(|id| told.networks.get(id));
+                    let out = programmed.wait_for(|state| {
+                        let mut views = networks.iter().filter_map(|id| state.networks.get(id));
                         views.all(|view| view.endpoints.get(&id).is_none_or(|row| !row.ready))
                     });
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
-                        _ = tokio::time::timeout(WITHDRAWAL_MAX, out) => Done::Event(Event::Unserved),
+                        _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, out) => Done::Event(Event::OutOfRotation),
                     }
                 });
             }
@@ -399,10 +390,10 @@ impl Driver {
                 let stop = self.stop.clone();
                 let notes = self.notes.0.clone();
                 self.step("drain", async move {
-                    let say = |count| drop(notes.send(Event::StillServing(count)));
+                    let notify = |count| drop(notes.send(Event::StillServing(count)));
                     let gone = async {
                         let callers_gone =
-                            deps.dataplane.callers_gone(&owner, stop_grace(&task), &say);
+                            deps.dataplane.callers_gone(&owner, stop_grace(&task), &notify);
                         callers_gone.await;
                     };
                     tokio::select! {
@@ -420,12 +411,12 @@ impl Driver {
                     }
                     let grace = stop_grace(&task);
                     let call = deps.runtime.stop(&owner, grace);
-                    Done::Event(match tokio::time::timeout(grace + KILL_MAX, call).await {
+                    Done::Event(match tokio::time::timeout(grace + KILL_TIMEOUT, call).await {
                         Ok(Ok(exit)) => Event::Stopped(exit),
                         Ok(Err(error)) => Event::StopStuck(error.to_string()),
                         Err(_) => Event::StopStuck(format!(
                             "still there {} s after SIGKILL",
-                            KILL_MAX.as_secs()
+                            KILL_TIMEOUT.as_secs()
                         )),
                     })
                 });
@@ -452,7 +443,7 @@ impl Driver {
                 let ended = log_owner(&task, self.machine.status());
                 self.step("remove container", async move {
                     if let Err(error) = deps.runtime.keep_log(&ended).await {
-                        tracing::warn!(%error, "the log of an ended task is not kept");
+                        tracing::warn!(%error, "cannot retain the log of an ended task");
                     }
                     for attempt in 0.. {
                         if !pause(attempt, &stop).await {
@@ -460,7 +451,7 @@ impl Driver {
                         }
                         match deps.runtime.remove(&owner).await {
                             Ok(()) | Err(RuntimeError::NotFound(_)) => {
-                                deps.volumes.give_back(&task).await;
+                                deps.volumes.release(&task).await;
                                 return Done::Event(Event::ContainerRemoved);
                             }
                             Err(error) => {
@@ -476,7 +467,7 @@ impl Driver {
                 batch.remove_task(&self.id);
                 self.step("forget", async move {
                     if let Err(error) = deps.local.commit(batch).await {
-                        tracing::error!(%error, "a removed task stays in the local store");
+                        tracing::error!(%error, "cannot delete a removed task from the local store");
                     }
                     Done::Event(Event::Forgotten)
                 });
@@ -497,7 +488,7 @@ impl Driver {
         }));
     }
 
-    /// One write at a time, so that an older record never replaces a newer one.
+    /// Saves the record if it is dirty. One write at a time, so that writes cannot be reordered.
     fn save(&mut self) {
         if self.saving || !self.dirty {
             return;
@@ -524,7 +515,7 @@ impl Driver {
     }
 }
 
-/// What is to be known of a task of which only the log is left.
+/// Returns the task's metadata to store with its retained log.
 fn log_owner(task: &Task, status: &TaskStatus) -> Task {
     Task {
         id: task.id.clone(),
@@ -538,7 +529,7 @@ fn log_owner(task: &Task, status: &TaskStatus) -> Task {
     }
 }
 
-/// Waits before attempt number `attempt` (from 0). False if the agent stops meanwhile.
+/// Backs off before attempt number `attempt` (from 0). Returns false if `stop` is cancelled.
 pub(crate) async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
     if attempt == 0 {
         return true;
@@ -554,7 +545,7 @@ pub(crate) async fn pause(attempt: u32, stop: &CancellationToken) -> bool {
 
 fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
     match error {
-        // The words that people know from Docker.
+        // Docker's wording.
         RuntimeError::NoSuchImage { image } => StepFailure {
             code: "image-not-found",
             text: format!("No such image: {image}"),
@@ -570,188 +561,7 @@ fn runtime_failure(code: &'static str, error: &RuntimeError) -> StepFailure {
     }
 }
 
-fn invalid(text: String) -> StepFailure {
-    StepFailure {
-        code: "invalid-config",
-        text,
-    }
-}
-
-async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
-    let spec = container_spec(task).map_err(invalid)?;
-    let never = CancellationToken::new();
-    let mut attempt = 0;
-    loop {
-        match deps
-            .runtime
-            .pull(&spec.image, spec.pull_auth.as_ref())
-            .await
-        {
-            Ok(_) => return Ok(()),
-            Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
-                return Err(runtime_failure("prepare-failed", &error));
-            }
-            Err(error) => tracing::info!(%error, "pulling again"),
-        }
-        attempt += 1;
-        pause(attempt, &never).await;
-    }
-}
-
-/// `None` if it was given up while waiting.
-async fn sandbox(
-    deps: &Deps,
-    task: &Task,
-    patient: bool,
-    cancel: &CancellationToken,
-) -> Option<Result<Sandbox, StepFailure>> {
-    if in_host_network(task) {
-        let own = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        return Some(Ok(Sandbox {
-            gateway_addr: own,
-            host_addr: own,
-            ..Sandbox::default()
-        }));
-    }
-    let spec = match sandbox_spec(task) {
-        Ok(spec) => spec,
-        Err(text) => return Some(Err(invalid(text))),
-    };
-    let needed = networks_of(task);
-    let mut programmed = deps.programmed.clone();
-    let ready = programmed.wait_for(|state| {
-        needed
-            .iter()
-            .all(|network| state.networks.contains_key(network))
-    });
-    tokio::select! {
-        () = cancel.cancelled() => return None,
-        ready = ready => if ready.is_err() { return None },
-    }
-    for attempt in 0.. {
-        if !pause(attempt, cancel).await {
-            return None;
-        }
-        let (code, error) = match deps.dataplane.ensure_sandbox(&spec).await {
-            Ok(sandbox) => return Some(Ok(sandbox)),
-            Err(error @ NetworkError::PortTaken { .. }) => ("port-taken", error),
-            Err(error @ NetworkError::Invalid(_)) => ("invalid-config", error),
-            Err(error) => ("network-failed", error),
-        };
-        // Who had the port may just be letting go of it.
-        let hopeless = code == "invalid-config" || attempt + 1 >= ATTEMPTS;
-        if hopeless && !patient {
-            return Some(Err(StepFailure {
-                code,
-                text: error.to_string(),
-            }));
-        }
-        tracing::warn!(%error, "making the sandbox again");
-    }
-    None
-}
-
-/// Whether its programs listen on the node itself.
-fn in_host_network(task: &Task) -> bool {
-    let host = task.spec.as_ref().and_then(|spec| spec.host.as_ref());
-    host.is_some_and(|host| host.network_mode == "host")
-}
-
-/// The task's secrets and configs. They go from a manager's memory to the container's, and are kept nowhere else.
-async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailure> {
-    let spec = container_spec(task).map_err(invalid)?;
-    let secrets = spec.secrets.iter().map(|file| (ObjectKind::Secret, file));
-    let configs = spec.configs.iter().map(|file| (ObjectKind::Config, file));
-    let never = CancellationToken::new();
-    let mut files = Vec::new();
-    for (kind, file) in secrets.chain(configs) {
-        let request = GetTaskFileRequest {
-            task_id: task.id.clone(),
-            kind: kind.into(),
-            id: file.id.clone(),
-        };
-        let mut attempt = 0;
-        let data = loop {
-            match deps.link.file(request.clone()).await {
-                Ok(data) => break data,
-                Err(status) => {
-                    attempt += 1;
-                    let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown);
-                    if !may_pass || attempt == ATTEMPTS {
-                        return Err(StepFailure {
-                            code: "file-unavailable",
-                            text: format!("{} {}: {}", kind.word(), file.name, status.message()),
-                        });
-                    }
-                    pause(attempt, &never).await;
-                }
-            }
-        };
-        files.push(ContainerFile {
-            target: file_path(kind, file),
-            uid: file.uid,
-            gid: file.gid,
-            mode: file.mode.unwrap_or(FILE_MODE),
-            data,
-        });
-    }
-    Ok(files)
-}
-
-async fn create(
-    deps: &Deps,
-    expanded: Result<Expanded, String>,
-    sandbox: Option<Sandbox>,
-) -> Result<(), StepFailure> {
-    let sandbox = sandbox.ok_or_else(|| invalid("the sandbox is missing".to_owned()))?;
-    let Expanded { task, env } = expanded.map_err(invalid)?;
-    let mut config = container_config(&task, &sandbox).map_err(invalid)?;
-    if in_host_network(&task) {
-        let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;
-        config.hostname = host.hostname;
-        config.etc_hosts = host.etc_hosts;
-        config.resolv_conf = host.resolv_conf;
-    }
-    // One task at a time, so that memory does not grow with the number of replicas.
-    let mut turn = None;
-    let env_size = env.as_ref().map_or(0, |env| env.size());
-    let has_files = !config.spec.secrets.is_empty() || !config.spec.configs.is_empty();
-    if has_files || env_size > SMALL_FILES_MAX {
-        turn = deps.files_turn.take().await;
-    }
-    config.files = files(deps, &task).await?;
-    let size: usize = config.files.iter().map(|file| file.data.len()).sum();
-    let _turn = turn.filter(|_| size + env_size > SMALL_FILES_MAX);
-    if let Some(env) = env {
-        let env = env.expand().map_err(invalid)?;
-        // The spec's variables come first; `container_config` has appended its own.
-        config.spec.env.splice(..env.len(), env);
-    }
-    let unavailable = |text| StepFailure {
-        code: "volume-unavailable",
-        text,
-    };
-    for mount in &mut config.spec.mounts {
-        if mount.r#type() != MountType::Volume {
-            make_source(mount).await.map_err(unavailable)?;
-            continue;
-        }
-        let path = deps.volumes.take(&task, mount).await.map_err(unavailable)?;
-        if !mount.no_copy && mount.sub_path.is_empty() {
-            config.filled.push((mount.target.clone(), path.clone()));
-        }
-        mount.source = path.to_string_lossy().into_owned();
-        mount.set_type(MountType::Bind);
-    }
-    let created = deps.runtime.create(&config).await;
-    created.map_err(|error| runtime_failure("create-failed", &error))?;
-    if let Some(reason) = unmounted(&*deps.volumes, &task).await {
-        deps.reporter.note(&TaskId::from(&task.id), reason);
-    }
-    Ok(())
-}
-
-/// Returns when the container has ended, however often asking fails.
+/// Waits for the container to exit, retrying on runtime errors.
 pub(crate) async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
     let never = CancellationToken::new();
     for attempt in 0.. {
@@ -762,7 +572,7 @@ pub(crate) async fn watch_exit(runtime: &dyn Runtime, owner: &Owner) -> Exit {
             Err(error) => tracing::warn!(%error, "cannot watch the container, trying again"),
         }
     }
-    // Somebody took the container away behind our back.
+    // The container was removed externally.
     Exit {
         code: 137,
         oom_killed: false,

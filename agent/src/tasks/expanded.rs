@@ -1,6 +1,7 @@
 //! A task with its templates expanded for this node. Pure.
 //!
-//! The environment can expand to 2 MiB per task, so it is kept as a template and expanded where it is used.
+//! The environment can expand to 2 MiB per task, so it is kept as a template and expanded where it
+//! is used.
 
 use std::sync::Arc;
 
@@ -10,10 +11,11 @@ use swarm_proto::v1::{NodeDescription, Task};
 
 use super::spec::container_spec;
 
-/// What a node keeps of a task's expansion.
+/// The result of expanding a task's templates.
 #[derive(Clone, Debug)]
 pub(crate) struct Expanded {
-    /// The task with its hostname, mounts and volume claims expanded. Its environment is as assigned.
+    /// The task with its hostname, mounts and volume claims expanded. Its environment is as
+    /// assigned.
     pub task: Arc<Task>,
     /// `None` if the environment has no placeholders.
     pub env: Option<Arc<EnvTemplate>>,
@@ -47,7 +49,8 @@ impl EnvTemplate {
     }
 }
 
-/// Expands the task's templates. Fails if any of them is invalid or too large, including those of the environment.
+/// Expands the task's templates. Fails if any of them is invalid or too large, including those of
+/// the environment.
 pub(crate) fn expand(
     node_id: &NodeId,
     node: &NodeDescription,

@@ -1,28 +1,28 @@
-//! Whether a task's container is healthy: by the check of its spec, or the one that its image comes with.
+//! Runs a task's health check, as defined by its spec or its image.
 
 use std::time::{Duration, SystemTime};
 
 use swarm_proto::v1::{HealthConfig, HealthResult, Task};
 use tokio::time::Instant;
 
-use super::machine::{Event, NO_ANSWER};
+use super::machine::{Event, NO_EXIT_CODE};
 use super::spec::container_spec;
 use crate::owner::Owner;
 use crate::runtime::{ExecConfig, ExecOutput, Runtime};
 use crate::timing::HEALTH_START_INTERVAL;
 
-/// Checks of one container that are kept,
+/// Number of health check results retained, as in Docker.
 const RESULTS: usize = 5;
-/// and the bytes of their output: both as with Docker.
+/// Maximum bytes of output retained per result, as in Docker.
 const OUTPUT_MAX: usize = 4096;
 
-/// Until it is healthy, if it has not `passed` before; then until it is not. `say` is told of the first check that fails
-/// before any has passed.
+/// Checks until the task is healthy or has failed too often; if it has already `passed`, until it
+/// is unhealthy. Calls `notify` for the first failure before any success.
 pub(crate) async fn watch(
     runtime: &dyn Runtime,
     task: &Task,
     passed: bool,
-    say: impl FnOnce(Event) + Send,
+    notify: impl FnOnce(Event) + Send,
 ) -> Event {
     let owner = task.into();
     let spec = container_spec(task).ok();
@@ -31,7 +31,7 @@ pub(crate) async fn watch(
         None => Ok(None),
     };
     let image = image.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the image's own health check is unknown");
+        tracing::warn!(%error, "cannot read the image's health check");
         None
     });
     let check = health_check(
@@ -47,19 +47,19 @@ pub(crate) async fn watch(
     if passed {
         stay_healthy(runtime, &owner, &check).await
     } else {
-        become_healthy(runtime, &owner, &check, say).await
+        become_healthy(runtime, &owner, &check, notify).await
     }
 }
 
-/// Checks more often than later, so that a container is in use soon; counts a failure only once per
-/// interval, so that it has as long to get there as the user said.
+/// Checks at the shorter start interval, so that the container gets traffic soon. Counts at most
+/// one failure per regular interval, so that it still has the configured time to become healthy.
 async fn become_healthy(
     runtime: &dyn Runtime,
     owner: &Owner,
     check: &HealthCheck,
-    say: impl FnOnce(Event) + Send,
+    notify: impl FnOnce(Event) + Send,
 ) -> Event {
-    let mut say = Some(say);
+    let mut notify = Some(notify);
     let mut counts_from = Instant::now() + check.start_period + check.interval;
     let mut results = Results::default();
     let mut failures = 0;
@@ -68,8 +68,8 @@ async fn become_healthy(
         if results.add(probe(runtime, owner, check).await) {
             return Event::Healthy;
         }
-        if let Some(say) = say.take() {
-            say(Event::NotHealthyYet(results.0.clone()));
+        if let Some(notify) = notify.take() {
+            notify(Event::NotHealthyYet(results.0.clone()));
         }
         let now = Instant::now();
         if now >= counts_from {
@@ -98,12 +98,12 @@ async fn stay_healthy(runtime: &dyn Runtime, owner: &Owner, check: &HealthCheck)
     }
 }
 
-/// The last checks, oldest first.
+/// The latest results, oldest first.
 #[derive(Default)]
 struct Results(Vec<HealthResult>);
 
 impl Results {
-    /// Whether this one has passed.
+    /// Adds a result and returns whether it is a success.
     fn add(&mut self, result: HealthResult) -> bool {
         let passed = result.exit_code == 0;
         if self.0.len() == RESULTS {
@@ -121,59 +121,59 @@ pub(crate) async fn probe(
     check: &HealthCheck,
 ) -> HealthResult {
     let start = SystemTime::now();
-    let mut said = Vec::new();
+    let mut captured = Vec::new();
     let run = async {
         let config = ExecConfig {
             command: check.command.clone(),
             ..Default::default()
         };
-        // Without input: a check that reads has nothing to wait for.
+        // Drop the input, so that a check that reads stdin gets EOF.
         let mut output = match runtime.exec(owner, config).await {
             Ok(session) => session.output,
             Err(error) => {
-                said.extend(error.to_string().bytes().take(OUTPUT_MAX));
-                return NO_ANSWER;
+                captured.extend(error.to_string().bytes().take(OUTPUT_MAX));
+                return NO_EXIT_CODE;
             }
         };
         while let Some(next) = output.recv().await {
             match next {
                 ExecOutput::Exit(code) => return code,
                 ExecOutput::Stdout(bytes) | ExecOutput::Stderr(bytes) => {
-                    let room = OUTPUT_MAX - said.len();
-                    said.extend(bytes.iter().take(room));
+                    let room = OUTPUT_MAX - captured.len();
+                    captured.extend(bytes.iter().take(room));
                 }
             }
         }
-        NO_ANSWER
+        NO_EXIT_CODE
     };
     // Dropping the session kills a check that takes too long.
     let exit_code = tokio::time::timeout(check.timeout, run).await;
     HealthResult {
         start: Some(start.into()),
         end: Some(SystemTime::now().into()),
-        exit_code: exit_code.unwrap_or(NO_ANSWER),
-        output: String::from_utf8_lossy(&said).into_owned(),
+        exit_code: exit_code.unwrap_or(NO_EXIT_CODE),
+        output: String::from_utf8_lossy(&captured).into_owned(),
     }
 }
 
-/// How to find out whether a container is healthy.
+/// A health check with all defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
     /// Program and arguments.
     pub command: Vec<String>,
-    /// Between two checks.
+    /// Time between checks.
     pub interval: Duration,
     /// A check that takes longer has failed.
     pub timeout: Duration,
-    /// Failures in a row that make it unhealthy.
+    /// Number of consecutive failures that make the container unhealthy.
     pub retries: u32,
     /// Failures before this age of the container do not count.
     pub start_period: Duration,
-    /// Between two checks before one has passed.
+    /// Time between checks until the first success.
     pub start_interval: Duration,
 }
 
-/// The check to run, from the spec over the image's own; `None` if there is none.
+/// Merges the spec's health check over the image's. Returns `None` if there is no check.
 #[must_use]
 pub fn health_check(
     spec: Option<&HealthConfig>,
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_specs_check_goes_over_the_images_and_none_turns_it_off() {
+    fn the_specs_check_overrides_the_images_and_none_disables_it() {
         let image = HealthConfig {
             test: vec!["CMD-SHELL".to_owned(), "curl -f /".to_owned()],
             retries: 7,

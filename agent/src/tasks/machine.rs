@@ -1,21 +1,19 @@
-//! Decides the steps of one task's life.
+//! The lifecycle state machine of a task.
 //!
-//! Pure: facts and wishes come in as [`Event`]s, steps to perform go out as
-//! [`Action`]s, each of which comes back as an event. [`super::driver`] performs
-//! them. Touches nothing and knows no clock.
+//! Pure: step results and desired state come in as [`Event`]s, and [`super::driver`] performs the
+//! resulting [`Action`]s. Does no I/O and reads no clock.
 //!
-//! Two ways only. *Forward*: image and sandbox, then the container, then wait
-//! for the wish to run, then run. *Down*, once the task is to end for whatever
-//! reason: container stopped, sandbox removed, terminal status saved and
-//! reported, in this order, so that nobody is given an address that is still
-//! in use. A container that others may still reach over a network is stopped only
-//! when the managers say that they do not any more, or after a while, and then when
-//! its connections have ended, or the grace period is over. An ended container is
-//! kept for its log until the task is no longer assigned. What was started once is
-//! never started again.
+//! Startup: pull the image and create the sandbox, create the container, wait for the desired state
+//! RUNNING, start. Shutdown, for any reason: stop the container, remove the sandbox, then save and
+//! report the terminal status. This order keeps an address from being reassigned while in use.
+//!
+//! Before a container that serves a network is stopped, the machine waits for the managers to
+//! withdraw it from load balancing (or a timeout), then for its connections to drain (or the grace
+//! period). An exited container is kept for its logs until the task is unassigned. A task is never
+//! started twice.
 
 use swarm_proto::TaskId;
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     ContainerStatus, HealthResult, PortConfig, Reason, Task, TaskState, TaskStatus,
@@ -24,30 +22,30 @@ use swarm_proto::v1::{
 use crate::assignments::store::TaskRecord;
 use crate::runtime::{ContainerState, Exit};
 
-/// Why a step failed for good.
+/// The permanent failure of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepFailure {
     /// Machine-readable: "image-not-found".
     pub code: &'static str,
-    /// For a person.
+    /// Message for the user.
     pub text: String,
 }
 
-/// What the managers want of a task.
+/// The desired state of a task, as set by the managers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct DesiredState {
     /// READY, RUNNING, SHUTDOWN or REMOVE.
     pub desired: i32,
-    /// It is no longer assigned at all.
+    /// Whether the task is no longer assigned to this node.
     pub removed: bool,
-    /// On how many networks others reach it. While it runs, it may become one more: it is published.
+    /// Number of attached networks. Grows by one if a port is published while the task runs.
     pub networks: usize,
-    /// Nobody sends it anything new any more.
+    /// Whether the task has been withdrawn from DNS and load balancing.
     pub withdrawn: bool,
 }
 
-impl Wish {
-    /// As the task says.
+impl DesiredState {
+    /// Extracts the desired state from a task.
     #[must_use]
     pub fn of(task: &Task, removed: bool) -> Self {
         Self {
@@ -59,52 +57,52 @@ impl Wish {
     }
 }
 
-/// A fact, or a wish of the managers.
+/// A step result or a new desired state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// What the managers want.
-    Wanted(Wish),
-    /// It was waited for that for long enough.
-    WaitedEnough,
-    /// The tables say that it gets no requests any more, or it was waited for that for long enough.
-    Unserved,
-    /// So many are connected still, which holds up its end.
+    /// The desired state has changed.
+    Desired(DesiredState),
+    /// The wait for the withdrawal has timed out.
+    WithdrawalTimedOut,
+    /// The tables no longer route requests to the task, or the wait for that has timed out.
+    OutOfRotation,
+    /// This many open connections are delaying the shutdown.
     StillServing(usize),
-    /// Nobody is connected any more, or it was waited for that for long enough.
+    /// All connections have closed, or the grace period is over.
     Drained,
     /// The image is on this node.
     ImageReady,
-    /// The sandbox is there, with host ports as bound.
+    /// The sandbox exists, with these bound host ports.
     SandboxReady(Vec<PortConfig>),
-    /// Making the sandbox was given up before it was begun.
+    /// Sandbox creation was cancelled.
     SandboxAbandoned,
-    /// The container is made.
+    /// The container has been created.
     Created,
-    /// A step before the start failed for good.
+    /// A preparation step has failed permanently.
     PrepareFailed(Prepare, StepFailure),
-    /// It is on disk that the container may have been started.
+    /// The `started` flag is on disk.
     StartSaved,
-    /// It could not be put on disk.
+    /// The `started` flag could not be saved.
     SaveFailed(StepFailure),
-    /// The container runs.
+    /// The container is running with this PID.
     Started(i32),
-    /// It could not be started.
+    /// The container failed to start.
     StartFailed(StepFailure),
     /// The health check passed, or there is none.
     Healthy,
-    /// The first check of a container that starts has failed, which it may.
+    /// The first health check during startup has failed, which is not fatal.
     NotHealthyYet(Vec<HealthResult>),
     /// The health check failed too often: the last results.
     Unhealthy(Vec<HealthResult>),
     /// The container has ended.
     Exited(Exit),
-    /// It was stopped.
+    /// The container has been stopped.
     Stopped(Exit),
-    /// It does not end, not even when killed.
+    /// The container did not exit, even after SIGKILL.
     StopStuck(String),
     /// The sandbox is gone.
     SandboxRemoved,
-    /// The terminal status is on disk and on its way.
+    /// The terminal status has been saved and queued for the managers.
     Finished,
     /// The container and its files are gone.
     ContainerRemoved,
@@ -117,9 +115,9 @@ pub enum Event {
 pub enum Prepare {
     /// Pulling the image.
     Image,
-    /// Making the sandbox.
+    /// Creating the sandbox.
     Sandbox,
-    /// Making the container.
+    /// Creating the container.
     Container,
 }
 
@@ -128,37 +126,37 @@ pub enum Prepare {
 pub enum Action {
     /// Queue this status for the managers (and save it, without waiting).
     Report(TaskStatus),
-    /// Make the image present.
+    /// Pull the image if necessary.
     Pull,
-    /// Make the sandbox once its networks are programmed. `patient`: a container relies on it; never give up.
+    /// Create or update the sandbox once its networks are programmed.
     EnsureSandbox {
-        /// Try for ever.
-        patient: bool,
+        /// Retry forever, because a running container depends on the sandbox.
+        retry_forever: bool,
     },
-    /// Give up a pull or the wait for networks.
+    /// Cancel a pull or the wait for networks.
     CancelPrepare,
-    /// Make the container.
+    /// Create the container.
     Create,
-    /// Put on disk that the container may have been started.
+    /// Persist that the container may have been started.
     SaveStart,
-    /// Start it.
+    /// Start the container.
     Start,
-    /// Wait for its end.
+    /// Wait for the container to exit.
     Watch,
-    /// Until [`Event::Healthy`] (if not `passed` before), then until [`Event::Unhealthy`].
+    /// Run the health check until it yields [`Event::Healthy`] or [`Event::Unhealthy`].
     CheckHealth {
-        /// It has passed before.
+        /// Whether the check has passed before, in which case only `Unhealthy` is reported.
         passed: bool,
     },
-    /// Come back with [`Event::WaitedEnough`] when others have had long enough to take the task out of balancing.
+    /// Yield [`Event::WithdrawalTimedOut`] after the withdrawal timeout.
     AwaitWithdrawal,
-    /// Come back with [`Event::Unserved`] when the tables of its networks no longer send requests to it.
-    AwaitUnserved,
-    /// Come back with [`Event::Drained`] when nobody is connected any more, or the grace period is over.
+    /// Yield [`Event::OutOfRotation`] once the tables no longer route requests to the task.
+    AwaitOutOfRotation,
+    /// Yield [`Event::Drained`] once all connections have closed or the grace period is over.
     Drain,
-    /// Stop it; `attempt` counts from 0.
+    /// Stop the container.
     Stop {
-        /// Earlier attempts that got stuck.
+        /// Number of earlier attempts that got stuck.
         attempt: u32,
     },
     /// Remove the sandbox.
@@ -179,20 +177,20 @@ enum Image {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Net {
-    /// Never made.
+enum SandboxStep {
+    /// Not created, or removed.
     Absent,
-    /// An earlier life of the agent may have made it.
+    /// May exist, for example from a previous run of the agent.
     Unknown,
-    Making,
-    Made,
+    Creating,
+    Created,
     Removing,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cont {
+enum ContainerStep {
     Absent,
-    Making,
+    Creating,
     Created,
     Starting,
     Running,
@@ -203,24 +201,24 @@ enum Cont {
     Removing,
 }
 
-/// One task's life.
+/// The lifecycle state of one task.
 #[derive(Clone, Debug)]
 pub struct Machine {
     id: TaskId,
-    wish: Wish,
+    target: DesiredState,
     status: TaskStatus,
     started: bool,
     image: Image,
-    net: Net,
-    container: Cont,
+    net: SandboxStep,
+    container: ContainerStep,
     pid: i32,
     exit: Option<Exit>,
     ports: Vec<PortConfig>,
-    /// Networks of the sandbox that is being made.
-    making_for: usize,
+    /// Number of networks of the sandbox that is being created.
+    sandbox_networks: usize,
     /// The status to end with, once decided.
     ending: Option<TaskStatus>,
-    /// The decision was announced to the preparing steps.
+    /// Whether the preparation steps have been cancelled.
     cancelled: bool,
     saving_start: bool,
     start_saved: bool,
@@ -229,8 +227,8 @@ pub struct Machine {
     awaiting_withdrawal: bool,
     draining: bool,
     drained: bool,
-    /// It is not healthy any more: whether others know.
-    unserved: Option<bool>,
+    /// Set once the task turns unhealthy: whether it is out of load balancing yet.
+    out_of_rotation: Option<bool>,
     stop_attempts: u32,
     finishing: bool,
     forgetting: bool,
@@ -238,11 +236,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A task as it is found: `record` and `container` are empty for a new one.
+    /// Creates the machine from a task's stored record and container. Both are empty for a new
+    /// task.
     #[must_use]
     pub fn new(
         id: TaskId,
-        wish: Wish,
+        target: DesiredState,
         record: &TaskRecord,
         container: Option<ContainerState>,
     ) -> Self {
@@ -254,20 +253,20 @@ impl Machine {
         let ended = terminal(&status);
         let mut machine = Self {
             id,
-            wish,
+            target,
             started: record.started,
             image: Image::Absent,
             // Reconciling has removed the sandboxes of ended tasks.
             net: if fresh || ended {
-                Net::Absent
+                SandboxStep::Absent
             } else {
-                Net::Unknown
+                SandboxStep::Unknown
             },
-            container: Cont::Absent,
+            container: ContainerStep::Absent,
             pid: status.container.as_ref().map_or(0, |c| c.pid),
             exit: None,
             ports: status.ports.clone(),
-            making_for: 0,
+            sandbox_networks: 0,
             ending: None,
             cancelled: false,
             saving_start: false,
@@ -277,7 +276,7 @@ impl Machine {
             awaiting_withdrawal: false,
             draining: false,
             drained: false,
-            unserved: None,
+            out_of_rotation: None,
             stop_attempts: 0,
             finishing: false,
             forgetting: false,
@@ -293,13 +292,13 @@ impl Machine {
             None => {}
             Some(ContainerState::Created) => {
                 machine.image = Image::Present;
-                machine.container = Cont::Created;
+                machine.container = ContainerStep::Created;
             }
             Some(ContainerState::Running { pid }) => {
                 machine.image = Image::Present;
                 machine.started = true;
                 machine.pid = pid;
-                machine.container = Cont::Running;
+                machine.container = ContainerStep::Running;
             }
             Some(ContainerState::Exited(exit)) => {
                 machine.image = Image::Present;
@@ -316,48 +315,48 @@ impl Machine {
         &self.status
     }
 
-    /// What must be on disk of it.
+    /// Returns the record to persist.
     #[must_use]
     pub fn record(&self) -> TaskRecord {
         TaskRecord {
             status: Some(self.status.clone()),
-            started: self.started && !Bug::StartForgotten.is_back(),
+            started: self.started && !Bug::StartForgotten.enabled(),
         }
     }
 
-    /// Nothing is left to do for ever.
+    /// Whether the task is completely removed.
     #[must_use]
     pub fn is_forgotten(&self) -> bool {
         self.forgotten
     }
 
-    /// A sandbox is, or may be, there.
+    /// Whether a sandbox exists or may exist.
     #[must_use]
     pub fn has_sandbox(&self) -> bool {
-        self.net != Net::Absent
+        self.net != SandboxStep::Absent
     }
 
-    /// The container's first process runs.
+    /// Whether the container's main process is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        matches!(self.container, Cont::Running | Cont::Stopping)
+        matches!(self.container, ContainerStep::Running | ContainerStep::Stopping)
     }
 
-    /// Takes an event in; returns the steps that follow.
+    /// Handles an event and returns the resulting actions.
     pub fn on(&mut self, event: Event) -> Vec<Action> {
         match event {
-            Event::Wanted(wish) => {
-                if wish.networks != self.wish.networks && self.net == Net::Made {
-                    self.net = Net::Unknown;
+            Event::Desired(target) => {
+                if target.networks != self.target.networks && self.net == SandboxStep::Created {
+                    self.net = SandboxStep::Unknown;
                 }
-                // Wishes only rise, however an old manager may see it.
-                self.wish = Wish {
-                    desired: self.wish.desired.max(wish.desired),
-                    withdrawn: self.wish.withdrawn || wish.withdrawn,
-                    ..wish
+                // The desired state only advances, even if a lagging manager sends an older one.
+                self.target = DesiredState {
+                    desired: self.target.desired.max(target.desired),
+                    withdrawn: self.target.withdrawn || target.withdrawn,
+                    ..target
                 };
             }
-            Event::WaitedEnough => self.wish.withdrawn = true,
+            Event::WithdrawalTimedOut => self.target.withdrawn = true,
             Event::StillServing(count) => {
                 let connections = if count == 1 {
                     "connection"
@@ -372,21 +371,22 @@ impl Machine {
             Event::Drained => self.drained = true,
             Event::ImageReady => self.image = Image::Present,
             Event::SandboxReady(ports) => {
-                // It may have become published meanwhile.
-                self.net = match self.making_for == self.wish.networks {
-                    true => Net::Made,
-                    false => Net::Unknown,
+                // A port may have been published meanwhile, which adds the ingress network.
+                self.net = match self.sandbox_networks == self.target.networks {
+                    true => SandboxStep::Created,
+                    false => SandboxStep::Unknown,
                 };
                 self.ports = ports;
             }
-            Event::SandboxAbandoned => self.net = Net::Absent,
-            Event::Created => self.container = Cont::Created,
+            Event::SandboxAbandoned => self.net = SandboxStep::Absent,
+            Event::Created => self.container = ContainerStep::Created,
             Event::PrepareFailed(step, failure) => {
                 match step {
                     Prepare::Image => self.image = Image::Absent,
-                    // It undid what it began; being sure costs nothing.
-                    Prepare::Sandbox => self.net = Net::Unknown,
-                    Prepare::Container => self.container = Cont::Broken,
+                    // The data plane has rolled back, but cannot remove sandbox, trying again is
+                    // harmless.
+                    Prepare::Sandbox => self.net = SandboxStep::Unknown,
+                    Prepare::Container => self.container = ContainerStep::Broken,
                 }
                 self.fail(TaskState::Rejected, failure.code, failure.text);
             }
@@ -400,22 +400,22 @@ impl Machine {
             }
             Event::Started(pid) => {
                 self.pid = pid;
-                self.container = Cont::Running;
+                self.container = ContainerStep::Running;
             }
             Event::StartFailed(failure) => {
-                self.container = Cont::Broken;
+                self.container = ContainerStep::Broken;
                 self.fail(TaskState::Failed, failure.code, failure.text);
             }
             Event::Healthy => {
                 self.checking = false;
                 if self.ending.is_none() && self.status.state < TaskState::Running as i32 {
-                    return self.run_and_go_on();
+                    return self.report_running();
                 }
                 self.status.healthy = true;
             }
             Event::NotHealthyYet(results) => {
                 if self.ending.is_none() && self.status.state < TaskState::Running as i32 {
-                    let why = in_words(&results).unwrap_or_default();
+                    let why = describe_last_check(&results).unwrap_or_default();
                     let text = format!("not healthy yet: {why}");
                     self.status.reason = Some(reason("not-healthy-yet", &self.id, &text));
                     self.status.err = text;
@@ -426,37 +426,37 @@ impl Machine {
                 let was_fine = self.ending.is_none()
                     && self.status.state == TaskState::Running as i32
                     && self.status.healthy;
-                let why = in_words(&results);
+                let why = describe_last_check(&results);
                 let why = why.map_or_else(String::new, |why| format!(": {why}"));
                 let text = format!("task: unhealthy container{why}");
                 self.fail(TaskState::Failed, "unhealthy", text);
                 if let Some(ending) = &mut self.ending {
                     ending.health_results = results;
                 }
-                // Those that it has been sent wait for nothing good.
+                // Do not drain the connections of an unhealthy container.
                 self.drained = true;
                 if was_fine {
-                    // Others still send it requests.
+                    // Other nodes still route requests to it.
                     self.status.healthy = false;
-                    self.unserved = Some(false);
+                    self.out_of_rotation = Some(false);
                     let mut actions = vec![Action::Report(self.status.clone())];
                     actions.extend(self.steps());
                     return actions;
                 }
             }
-            Event::Unserved => self.unserved = Some(true),
-            Event::Exited(exit) if self.container == Cont::Stopping => self.exit = Some(exit),
+            Event::OutOfRotation => self.out_of_rotation = Some(true),
+            Event::Exited(exit) if self.container == ContainerStep::Stopping => self.exit = Some(exit),
             Event::Exited(exit) => self.exited(exit),
             Event::Stopped(exit) => {
                 self.exit.get_or_insert(exit);
-                self.container = Cont::Exited;
+                self.container = ContainerStep::Exited;
             }
             Event::StopStuck(text) => {
                 if self.exit.is_some() {
-                    self.container = Cont::Exited;
+                    self.container = ContainerStep::Exited;
                 } else {
                     self.stop_attempts += 1;
-                    self.container = Cont::Running;
+                    self.container = ContainerStep::Running;
                     self.status.err = format!("task: its container does not stop: {text}");
                     self.status.reason = Some(reason("stop-stuck", &self.id, &self.status.err));
                     let mut actions = vec![Action::Report(self.status.clone())];
@@ -464,20 +464,20 @@ impl Machine {
                     return actions;
                 }
             }
-            Event::SandboxRemoved => self.net = Net::Absent,
+            Event::SandboxRemoved => self.net = SandboxStep::Absent,
             Event::Finished => {
                 self.finishing = false;
                 if let Some(ending) = &self.ending {
                     self.status = ending.clone();
                 }
             }
-            Event::ContainerRemoved => self.container = Cont::Absent,
+            Event::ContainerRemoved => self.container = ContainerStep::Absent,
             Event::Forgotten => self.forgotten = true,
         }
         self.steps()
     }
 
-    fn run_and_go_on(&mut self) -> Vec<Action> {
+    fn report_running(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         self.status.healthy = true;
         self.status.err.clear();
@@ -487,10 +487,10 @@ impl Machine {
         actions
     }
 
-    /// The steps that follow from what is known now.
+    /// Returns the actions that follow from the current state.
     pub fn steps(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
-        let unwanted = self.wish.removed || self.wish.desired >= TaskState::Shutdown as i32;
+        let unwanted = self.target.removed || self.target.desired >= TaskState::Shutdown as i32;
         if unwanted && self.ending.is_none() && !terminal(&self.status) {
             self.ending = Some(TaskStatus {
                 state: TaskState::Shutdown as i32,
@@ -499,46 +499,46 @@ impl Machine {
             });
         }
         if self.ending.is_some() || terminal(&self.status) {
-            self.go_down(&mut actions);
+            self.plan_shutdown(&mut actions);
         } else {
-            self.go_forward(&mut actions);
+            self.plan_startup(&mut actions);
         }
         actions
     }
 
-    fn go_forward(&mut self, actions: &mut Vec<Action>) {
+    fn plan_startup(&mut self, actions: &mut Vec<Action>) {
         self.report(TaskState::Accepted, "accepted", actions);
         self.report(TaskState::Preparing, "preparing", actions);
-        if self.container == Cont::Absent && self.image == Image::Absent {
+        if self.container == ContainerStep::Absent && self.image == Image::Absent {
             self.image = Image::Pulling;
             actions.push(Action::Pull);
         }
-        if matches!(self.net, Net::Absent | Net::Unknown) {
-            self.net = Net::Making;
-            self.making_for = self.wish.networks;
+        if matches!(self.net, SandboxStep::Absent | SandboxStep::Unknown) {
+            self.net = SandboxStep::Creating;
+            self.sandbox_networks = self.target.networks;
             actions.push(Action::EnsureSandbox {
-                patient: self.container == Cont::Running,
+                retry_forever: self.container == ContainerStep::Running,
             });
         }
-        if self.container == Cont::Running && !self.watching {
+        if self.container == ContainerStep::Running && !self.watching {
             self.watching = true;
             actions.push(Action::Watch);
         }
-        if self.net != Net::Made {
+        if self.net != SandboxStep::Created {
             return;
         }
         match self.container {
-            Cont::Absent if self.image == Image::Present => {
-                self.container = Cont::Making;
+            ContainerStep::Absent if self.image == Image::Present => {
+                self.container = ContainerStep::Creating;
                 actions.push(Action::Create);
             }
-            Cont::Created => {
+            ContainerStep::Created => {
                 self.report(TaskState::Ready, "ready to start", actions);
-                if self.wish.desired >= TaskState::Running as i32 {
+                if self.target.desired >= TaskState::Running as i32 {
                     self.start(actions);
                 }
             }
-            Cont::Running if !self.checking => {
+            ContainerStep::Running if !self.checking => {
                 self.checking = true;
                 actions.push(Action::CheckHealth {
                     passed: self.status.state >= TaskState::Running as i32,
@@ -551,7 +551,7 @@ impl Machine {
     fn start(&mut self, actions: &mut Vec<Action>) {
         self.report(TaskState::Starting, "starting", actions);
         if self.start_saved {
-            self.container = Cont::Starting;
+            self.container = ContainerStep::Starting;
             actions.push(Action::Start);
         } else if !self.saving_start {
             self.started = true;
@@ -560,15 +560,15 @@ impl Machine {
         }
     }
 
-    fn go_down(&mut self, actions: &mut Vec<Action>) {
-        if !self.cancelled && (self.image == Image::Pulling || self.net == Net::Making) {
+    fn plan_shutdown(&mut self, actions: &mut Vec<Action>) {
+        if !self.cancelled && (self.image == Image::Pulling || self.net == SandboxStep::Creating) {
             self.cancelled = true;
             actions.push(Action::CancelPrepare);
         }
         match self.container {
-            Cont::Making | Cont::Starting | Cont::Stopping | Cont::Removing => return,
-            Cont::Running
-                if self.ends_gracefully() && self.wish.networks > 0 && !self.wish.withdrawn =>
+            ContainerStep::Creating | ContainerStep::Starting | ContainerStep::Stopping | ContainerStep::Removing => return,
+            ContainerStep::Running
+                if self.ends_gracefully() && self.target.networks > 0 && !self.target.withdrawn =>
             {
                 if !self.awaiting_withdrawal {
                     self.awaiting_withdrawal = true;
@@ -576,43 +576,43 @@ impl Machine {
                 }
                 return;
             }
-            Cont::Running if self.unserved == Some(false) && !self.wish.removed => {
+            ContainerStep::Running if self.out_of_rotation == Some(false) && !self.target.removed => {
                 if !self.awaiting_withdrawal {
                     self.awaiting_withdrawal = true;
-                    actions.push(Action::AwaitUnserved);
+                    actions.push(Action::AwaitOutOfRotation);
                 }
                 return;
             }
-            // Whoever was sent here before may have more to ask.
-            Cont::Running if self.ends_gracefully() && !self.drained => {
+            // Clients that are already connected may send further requests.
+            ContainerStep::Running if self.ends_gracefully() && !self.drained => {
                 if !self.draining {
                     self.draining = true;
                     actions.push(Action::Drain);
                 }
                 return;
             }
-            Cont::Running => {
-                self.container = Cont::Stopping;
+            ContainerStep::Running => {
+                self.container = ContainerStep::Stopping;
                 actions.push(Action::Stop {
                     attempt: self.stop_attempts,
                 });
                 return;
             }
-            Cont::Broken => {
-                self.container = Cont::Removing;
+            ContainerStep::Broken => {
+                self.container = ContainerStep::Removing;
                 actions.push(Action::RemoveContainer);
                 return;
             }
-            Cont::Absent | Cont::Created | Cont::Exited => {}
+            ContainerStep::Absent | ContainerStep::Created | ContainerStep::Exited => {}
         }
         match self.net {
-            Net::Making | Net::Removing => return,
-            Net::Made | Net::Unknown => {
-                self.net = Net::Removing;
+            SandboxStep::Creating | SandboxStep::Removing => return,
+            SandboxStep::Created | SandboxStep::Unknown => {
+                self.net = SandboxStep::Removing;
                 actions.push(Action::RemoveSandbox);
                 return;
             }
-            Net::Absent => {}
+            SandboxStep::Absent => {}
         }
         if self.finishing || self.saving_start {
             return;
@@ -624,22 +624,22 @@ impl Machine {
             actions.push(Action::Finish(ending));
             return;
         }
-        if self.wish.removed && !self.forgetting {
-            if self.container == Cont::Absent {
+        if self.target.removed && !self.forgetting {
+            if self.container == ContainerStep::Absent {
                 self.forgetting = true;
                 actions.push(Action::Forget);
             } else {
-                self.container = Cont::Removing;
+                self.container = ContainerStep::Removing;
                 actions.push(Action::RemoveContainer);
             }
         }
     }
 
-    /// Whether the task is drained before it is stopped. It is not if it has failed, is no longer assigned, or has
-    /// neither a cluster network nor a host port.
+    /// Whether the task is drained before it is stopped. It is not if it has failed, is no longer
+    /// assigned, or has neither a cluster network nor a host port.
     fn ends_gracefully(&self) -> bool {
-        (self.wish.networks > 0 || !self.ports.is_empty())
-            && !self.wish.removed
+        (self.target.networks > 0 || !self.ports.is_empty())
+            && !self.target.removed
             && self.status.state == TaskState::Running as i32
             && self
                 .ending
@@ -666,8 +666,8 @@ impl Machine {
 
     fn exited(&mut self, exit: Exit) {
         self.exit = Some(exit);
-        self.container = Cont::Exited;
-        let unwanted = self.wish.removed || self.wish.desired >= TaskState::Shutdown as i32;
+        self.container = ContainerStep::Exited;
+        let unwanted = self.target.removed || self.target.desired >= TaskState::Shutdown as i32;
         if unwanted || self.ending.is_some() || terminal(&self.status) {
             return;
         }
@@ -688,7 +688,7 @@ impl Machine {
         self.fail(TaskState::Failed, code, text);
     }
 
-    /// The first failure decides.
+    /// Sets the terminal status, unless one is already decided.
     fn fail(&mut self, state: TaskState, code: &str, text: String) {
         if self.ending.is_some() || terminal(&self.status) {
             return;
@@ -735,11 +735,11 @@ fn reason(code: &str, task: &TaskId, text: &str) -> Reason {
     }
 }
 
-/// What a person needs to know of a check that has failed.
-fn in_words(results: &[HealthResult]) -> Option<String> {
+/// Describes the last failed health check for the user.
+fn describe_last_check(results: &[HealthResult]) -> Option<String> {
     let last = results.last()?;
     let answer = match last.exit_code {
-        NO_ANSWER => "its health check did not answer".to_owned(),
+        NO_EXIT_CODE => "its health check did not answer".to_owned(),
         code => format!("its health check ended with {code}"),
     };
     Some(
@@ -750,8 +750,8 @@ fn in_words(results: &[HealthResult]) -> Option<String> {
     )
 }
 
-/// In place of an exit code: the check took too long, or could not be started.
-pub(super) const NO_ANSWER: i32 = -1;
+/// Pseudo exit code of a check that timed out or could not be started.
+pub(super) const NO_EXIT_CODE: i32 = -1;
 
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! Fails a task whose loop has panicked.
 //!
-//! Uses neither the machine nor the driver for that, since either may panic again. The order is theirs: container stopped,
-//! sandbox removed, terminal status saved and reported.
+//! Uses neither the machine nor the driver, since either may panic again, but follows their order:
+//! stop the container, remove the sandbox, then save and report the terminal status.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,21 +12,21 @@ use swarm_proto::v1::{ContainerStatus, Reason, Task, TaskState, TaskStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::driver::{Deps, Wanted, drive, pause};
-use super::machine::{Machine, Wish};
+use super::driver::{Deps, Assignment, drive, pause};
+use super::machine::{Machine, DesiredState};
 use super::spec::stop_grace;
 use crate::assignments::store::{TaskRecord, WriteBatch};
 use crate::owner::Owner;
 use crate::panics::{caught, retried, stop_container};
 use crate::runtime::ContainerState;
 
-/// Drives a task until it is gone (true) or the agent stops (false). After a panic the task is failed, and a new loop only
-/// removes what is left of it.
+/// Drives a task until it is gone (true) or the agent stops (false). After a panic the task is
+/// failed, and a new loop only removes what is left of it.
 pub(super) async fn drive_or_fail(
     deps: &Arc<Deps>,
     id: &TaskId,
     mut machine: Machine,
-    wanted: watch::Receiver<Wanted>,
+    wanted: watch::Receiver<Assignment>,
     cancel: CancellationToken,
 ) -> bool {
     let mut panics = 0;
@@ -42,11 +42,11 @@ pub(super) async fn drive_or_fail(
             return false;
         }
         panics += 1;
-        let shown = deps.board.status(id);
+        let shown = deps.status_cache.status(id);
         let mut status = shown
             .filter(|shown| shown.state >= initial.state)
             .unwrap_or(initial);
-        let Wanted { task, removed } = wanted.borrow().clone();
+        let Assignment { task, removed } = wanted.borrow().clone();
         if !is_terminal(status.state()) {
             match fail(deps, &task, status, reason, &cancel).await {
                 Some(failed) => status = failed,
@@ -57,9 +57,9 @@ pub(super) async fn drive_or_fail(
             status: Some(status),
             started: true,
         };
-        // A half-made container is not listed, but must be removed with the task all the same.
+        // A partly created container is not listed, but must still be removed with the task.
         let container = Some(ContainerState::Created);
-        machine = Machine::new(id.clone(), Wish::of(&task, removed), &record, container);
+        machine = Machine::new(id.clone(), DesiredState::of(&task, removed), &record, container);
     }
 }
 
@@ -108,7 +108,7 @@ async fn fail(
     let mut batch = WriteBatch::default();
     batch.record(&id, &record);
     if let Err(error) = deps.local.commit(batch).await {
-        tracing::error!(%error, "the task's failure is not saved");
+        tracing::error!(%error, "cannot save the task's failure");
     }
     deps.reporter.push(&id, status.clone());
     Some(status)

@@ -1,6 +1,6 @@
-//! What a task's spec becomes for the runtime and the data plane.
+//! Converts a task's spec to the runtime's and the data plane's specs.
 //!
-//! Pure functions. Refuses what cannot work with a sentence that names it.
+//! Pure functions. Errors are messages that name the invalid value.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -12,23 +12,23 @@ use swarm_proto::names::task_name;
 use swarm_proto::v1::{ContainerSpec, PortConfig, PublishMode, Task};
 use swarm_proto::{NetworkId, NodeId};
 
-use crate::assignments::held::Held;
+use crate::assignments::state::AssignmentState;
 use crate::network::names::resolvconf::ResolvConf;
 use crate::network::{Sandbox, SandboxAttachment, SandboxSpec};
 use crate::owner::Owner;
 use crate::runtime::ContainerConfig;
 
-/// Stands for the address at which a container reaches the host that it runs on.
+/// Placeholder in host entries for the address at which a container reaches its host.
 const HOST_GATEWAY: &str = "host-gateway";
-/// Where the name server of a sandbox listens.
-const NAME_SERVER: &str = "127.0.0.11";
-/// Names are looked up as they are first, or services would come after the search domains.
-const AS_IT_IS: &str = "ndots:0";
+/// Address of the embedded DNS server in each sandbox.
+const DNS_SERVER: &str = "127.0.0.11";
+/// Resolver option that tries a name as given first, so that services precede search domains.
+const NDOTS_ZERO: &str = "ndots:0";
 
 /// The part of the spec that describes the container.
 ///
 /// # Errors
-/// A sentence, if it has none.
+/// Fails if the task has no container spec.
 pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
     task.spec
         .as_ref()
@@ -39,7 +39,7 @@ pub fn container_spec(task: &Task) -> Result<&ContainerSpec, String> {
 /// The sandbox that the task needs.
 ///
 /// # Errors
-/// A sentence that names what makes no sense.
+/// Fails if a network has no address or a DNS server is not an IP address.
 pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
     let spec = container_spec(task)?;
     let mut attachments = Vec::new();
@@ -79,9 +79,9 @@ pub fn sandbox_spec(task: &Task) -> Result<SandboxSpec, String> {
     })
 }
 
-/// The node's own place on the ingress network, as last assigned.
+/// Returns the spec of the node's own sandbox on the ingress network, as last assigned.
 #[must_use]
-pub fn own_place(held: &Held, node: &NodeId) -> Option<SandboxSpec> {
+pub fn ingress_sandbox_spec(held: &AssignmentState, node: &NodeId) -> Option<SandboxSpec> {
     let mut networks = held.networks.iter().filter(|(_, view)| {
         let spec = view.network.spec.as_ref();
         spec.is_some_and(|spec| spec.ingress)
@@ -117,13 +117,13 @@ fn host_ports(task: &Task) -> Vec<PortConfig> {
         .collect()
 }
 
-/// Everything the runtime needs to make the container.
+/// Builds the runtime's configuration for the task's container.
 ///
 /// # Errors
-/// A sentence that names what makes no sense.
+/// Fails if the task has no container spec or an invalid host entry.
 pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfig, String> {
     let mut spec = container_spec(task)?.clone();
-    // As Docker says it.
+    // Docker's variable names.
     for (kind, what) in &task.generic_resources {
         let kind = kind.to_ascii_uppercase();
         spec.env.push(format!("DOCKER_RESOURCE_{kind}={what}"));
@@ -154,7 +154,7 @@ pub fn container_config(task: &Task, sandbox: &Sandbox) -> Result<ContainerConfi
     })
 }
 
-/// By which Docker's clients find the containers of a service.
+/// Returns the labels by which Docker clients find a service's containers.
 pub(crate) fn labels(task: &Task) -> [(String, String); 6] {
     let service = task.service_annotations.as_ref();
     let service = service.map_or_else(String::new, |service| service.name.clone());
@@ -169,7 +169,7 @@ pub(crate) fn labels(task: &Task) -> [(String, String); 6] {
     .map(|(key, value)| (format!("com.docker.swarm.{key}"), value))
 }
 
-/// Its addresses on networks with names, without prefix lengths.
+/// Returns the task's addresses outside the ingress network, without prefix lengths.
 fn own_addresses(task: &Task) -> Vec<String> {
     task.networks
         .iter()
@@ -179,10 +179,10 @@ fn own_addresses(task: &Task) -> Vec<String> {
         .collect()
 }
 
-/// The file /etc/hosts of a container with these addresses.
+/// Renders /etc/hosts for a container with the addresses `own`.
 ///
 /// # Errors
-/// A sentence that names the entry that makes no sense.
+/// Fails if a host entry is invalid.
 pub(crate) fn etc_hosts(
     own: &[String],
     spec: &ContainerSpec,
@@ -197,13 +197,13 @@ pub(crate) fn etc_hosts(
         .endpoints
         .iter()
         .any(|place| place.gateway.is_some());
-    let has_way_out = sandbox.gateway_addr.is_some() || by_bridge;
+    let has_egress = sandbox.gateway_addr.is_some() || by_bridge;
     for line in &spec.hosts {
         let parsed = line
             .split_once(':')
             .filter(|(name, _)| !name.is_empty() && !name.contains(char::is_whitespace))
             .and_then(|(name, addr)| match addr {
-                HOST_GATEWAY => Some((name, sandbox.host_addr.filter(|_| has_way_out))),
+                HOST_GATEWAY => Some((name, sandbox.host_addr.filter(|_| has_egress))),
                 addr => Some((name, Some(addr.parse::<IpAddr>().ok()?))),
             });
         let (name, addr) =
@@ -217,7 +217,7 @@ pub(crate) fn etc_hosts(
     if own.is_empty() {
         own.extend(sandbox.gateway_addr.map(|addr| addr.to_string()));
     }
-    // A host name with a domain is found without it, too.
+    // Also list the hostname without its domain.
     let short = hostname.split_once('.').map(|(short, _)| short);
     let names = [Some(hostname), short].into_iter().flatten();
     let names = names.collect::<Vec<_>>().join(" ");
@@ -227,8 +227,10 @@ pub(crate) fn etc_hosts(
     Ok(text)
 }
 
-/// The file /etc/resolv.conf. What the spec says goes before what the host says. `direct`: servers to ask without ours
-/// between, which knows the names of containers and keeps the host's `ndots`.
+/// Renders /etc/resolv.conf. The spec's settings override the host's.
+///
+/// If `direct` is not empty, the container queries those servers instead of the embedded DNS
+/// server, and the host's `ndots` option is kept.
 pub(crate) fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[String]) -> String {
     let clean = |text: &&String| !text.is_empty() && !text.contains(char::is_whitespace);
     let search: Vec<&String> = match spec.dns_search.as_slice() {
@@ -256,9 +258,9 @@ pub(crate) fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[Str
     }
     let mut options: Vec<&str> = options.into_iter().map(String::as_str).collect();
     if direct.is_empty() {
-        let _ = writeln!(text, "nameserver {NAME_SERVER}");
+        let _ = writeln!(text, "nameserver {DNS_SERVER}");
         if !options.iter().any(|option| option.starts_with("ndots:")) {
-            options.push(AS_IT_IS);
+            options.push(NDOTS_ZERO);
         }
     }
     if !options.is_empty() {
@@ -267,7 +269,7 @@ pub(crate) fn resolv_conf(spec: &ContainerSpec, host: &ResolvConf, direct: &[Str
     text
 }
 
-/// From the stop signal to SIGKILL.
+/// Returns the time between the stop signal and SIGKILL.
 #[must_use]
 pub fn stop_grace(task: &Task) -> Duration {
     container_spec(task)
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_spec_leaves_open_is_the_hosts() {
+    fn unset_resolver_settings_come_from_the_host() {
         let host = sandbox().resolver;
         let mut spec = ContainerSpec::default();
         assert_eq!(
@@ -345,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_the_container_name_itself_and_the_name_server() {
+    fn hosts_and_resolv_conf_list_the_container_and_the_dns_server() {
         let config = container_config(&task(), &sandbox()).unwrap();
         assert_eq!(config.hostname, "abcdefghijkl");
         assert_eq!(config.name, "web.1.abcdefghijklmnopqrstuvwxy");
@@ -367,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_not_named_to_a_container_that_cannot_reach_it() {
+    fn host_gateway_is_refused_without_egress() {
         let shut = Sandbox {
             gateway_addr: None,
             ..sandbox()
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_hosts_and_name_servers_are_named() {
+    fn errors_name_invalid_host_entries_and_dns_servers() {
         let mut bad = task();
         let spec = bad.spec.as_mut().unwrap().container.as_mut().unwrap();
         spec.hosts = vec!["db".to_owned()];

@@ -1,8 +1,8 @@
-//! The worker's loop: takes assignments, saves them, tells the programmer, and
-//! owns one loop for each task.
+//! The worker loop: applies and persists assignments, passes the tables to the programmer, and owns
+//! one loop per task.
 //!
-//! Everything is on disk before anything follows from it, so a crash at any
-//! point is only a restart. Decides nothing: [`crate::assignments::held`] and [`super::machine`] do.
+//! Assignments are on disk before they take effect, so a crash at any point is safe. The decisions
+//! are made in [`crate::assignments::state`] and [`super::machine`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::driver::{Deps, Wanted};
-use super::machine::{Machine, Wish};
+use super::driver::{Deps, Assignment};
+use super::machine::{Machine, DesiredState};
 use super::recovery::drive_or_fail;
-use crate::assignments::held::{AssignmentSet, Held, Plan, SetError, apply, networks_of};
+use crate::assignments::state::{AssignmentSet, AssignmentState, Plan, SetError, apply, networks_of};
 use crate::assignments::store::{LocalState, TaskRecord, WriteBatch};
 use crate::assignments::tables::Goal;
 use crate::owner::Owner;
@@ -29,14 +29,14 @@ use crate::runtime::Container;
 use crate::session::SessionState;
 use crate::session::request::{ApplyError, Request};
 
-/// A task of an earlier life of the agent.
+/// A task from a previous run of the agent.
 pub(crate) struct Adopted {
     pub task: Arc<Task>,
     pub removed: bool,
     pub machine: Machine,
 }
 
-/// Puts what the store says of each task together with the container that is there.
+/// Matches each stored task with its container in the runtime.
 pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adopted> {
     let mut containers: BTreeMap<_, _> = containers
         .into_iter()
@@ -51,7 +51,7 @@ pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adop
             removed: stored.removed,
             machine: Machine::new(
                 id.clone(),
-                Wish::of(&stored.task, stored.removed),
+                DesiredState::of(&stored.task, stored.removed),
                 &stored.record,
                 containers.remove(&Owner::Task(id.clone())),
             ),
@@ -59,7 +59,7 @@ pub(crate) fn adopt(stored: &LocalState, containers: Vec<Container>) -> Vec<Adop
         .collect()
 }
 
-/// The UDP port of the VXLAN traffic, as a manager said last.
+/// Returns the VXLAN UDP port from the latest session information, or the default.
 pub(crate) fn data_path_port(info: Option<&SessionInfo>) -> u16 {
     info.and_then(|info| u16::try_from(info.data_path_port).ok())
         .filter(|&port| port != 0)
@@ -68,18 +68,18 @@ pub(crate) fn data_path_port(info: Option<&SessionInfo>) -> u16 {
 
 pub(crate) struct Runner {
     deps: Arc<Deps>,
-    held: Held,
+    held: AssignmentState,
     goal: watch::Sender<Goal>,
-    /// Tasks with a loop: those that are held, and those being removed.
-    actors: BTreeMap<TaskId, watch::Sender<Wanted>>,
+    /// Tasks with a loop: those assigned and those being removed.
+    actors: BTreeMap<TaskId, watch::Sender<Assignment>>,
     loops: JoinSet<(TaskId, bool)>,
     session: watch::Receiver<SessionState>,
     saved: Option<SessionInfo>,
     underlay: (IpAddr, u16),
     collect: Arc<Notify>,
     leaving: Option<oneshot::Sender<()>>,
-    /// Since when no leader hears this node.
-    unheard_since: Option<Instant>,
+    /// When the node lost contact with the leader; `None` while it has contact.
+    leaderless_since: Option<Instant>,
     cancel: CancellationToken,
 }
 
@@ -104,7 +104,7 @@ impl Runner {
             underlay,
             collect,
             leaving: None,
-            unheard_since: Some(Instant::now()),
+            leaderless_since: Some(Instant::now()),
             cancel,
         }
     }
@@ -112,13 +112,13 @@ impl Runner {
     pub async fn run(mut self, mut inbox: mpsc::Receiver<Request>, adopted: Vec<Adopted>) {
         for task in adopted {
             let id = TaskId::from(&task.task.id);
-            // Whatever was not acknowledged: merging is idempotent.
+            // The status may not have been acknowledged. Resending is safe: merging is idempotent.
             self.deps.reporter.push(&id, task.machine.status().clone());
             self.spawn(id, task.task, task.removed, task.machine);
         }
         self.set_goal();
         loop {
-            let next_stop = self.stop_unheard();
+            let next_stop = self.stop_tasks_without_leader();
             tokio::select! {
                 () = self.cancel.cancelled() => break,
                 () = tokio::time::sleep_until(next_stop.unwrap_or_else(Instant::now)), if next_stop.is_some() => {}
@@ -137,13 +137,13 @@ impl Runner {
                 },
                 Some(ended) = self.loops.join_next() => match ended {
                     Ok((id, true)) => self.gone(&id).await,
-                    Ok((id, false)) => tracing::debug!(task = %id, "task left as it is"),
+                    Ok((id, false)) => tracing::debug!(task = %id, "task loop stopped; the task keeps running"),
                     Err(error) => tracing::error!(%error, "a task's loop has panicked"),
                 },
                 Ok(()) = self.session.changed() => self.save_session().await,
             }
         }
-        // Each ends by the same token.
+        // The same token cancels all task loops.
         while let Some(ended) = self.loops.join_next().await {
             if let Err(error) = ended {
                 tracing::error!(%error, "a task's loop has panicked");
@@ -151,13 +151,14 @@ impl Runner {
         }
     }
 
-    /// Stops the tasks that are not to run without a manager for as long as this node has none. Returns when the next is due.
-    fn stop_unheard(&mut self) -> Option<Instant> {
-        if self.session.borrow().is_heard() {
-            self.unheard_since = None;
+    /// Stops the `--on-silence stop` tasks whose timeout without leader contact has expired.
+    /// Returns the next deadline.
+    fn stop_tasks_without_leader(&mut self) -> Option<Instant> {
+        if self.session.borrow().has_leader() {
+            self.leaderless_since = None;
             return None;
         }
-        let since = *self.unheard_since.get_or_insert_with(Instant::now);
+        let since = *self.leaderless_since.get_or_insert_with(Instant::now);
         let waiting = self.actors.iter().filter_map(|(id, wanted)| {
             let task = Arc::clone(&wanted.borrow().task);
             let after = task
@@ -168,7 +169,7 @@ impl Runner {
             if since.elapsed() < after {
                 return since.checked_add(after);
             }
-            tracing::warn!(task = %id, ?after, "no manager is heard: stopping the task");
+            tracing::warn!(task = %id, ?after, "no contact with the leader: stopping the task (--on-silence stop)");
             let stopped = Task {
                 desired_state: TaskState::Shutdown.into(),
                 withdrawn: true,
@@ -186,12 +187,12 @@ impl Runner {
             return Err(SetError::Invalid(text).into());
         }
         let next = apply(&self.held, set, &self.deps.node)?;
-        // The port is known before the first sandbox is made.
+        // Set the VXLAN port before the first sandbox is created.
         self.save_session().await;
-        self.become_held(next).await
+        self.switch_to(next).await
     }
 
-    async fn become_held(&mut self, next: Held) -> Result<(), ApplyError> {
+    async fn switch_to(&mut self, next: AssignmentState) -> Result<(), ApplyError> {
         let mut batch = WriteBatch::default();
         batch.assignments(&self.held, &next);
         self.deps.local.commit(batch).await?;
@@ -201,13 +202,13 @@ impl Runner {
             self.start(task);
         }
         for task in plan.update {
-            self.wish(&TaskId::from(&task.id), Some(task), false);
+            self.update_task(&TaskId::from(&task.id), Some(task), false);
         }
         for id in plan.remove {
             if !self.actors.contains_key(&id) {
                 self.deps.reporter.forget(&id);
             }
-            self.wish(&id, None, true);
+            self.update_task(&id, None, true);
         }
         self.set_goal();
         Ok(())
@@ -216,18 +217,18 @@ impl Runner {
     fn start(&mut self, task: Arc<Task>) {
         let id = TaskId::from(&task.id);
         if self.actors.contains_key(&id) {
-            // Assigned again while it is being removed: it goes down all the same, and is reported.
-            self.wish(&id, Some(task), false);
+            // Reassigned during its removal: the shutdown continues, and its status is reported.
+            self.update_task(&id, Some(task), false);
             return;
         }
         let record = known_record(&task);
-        let machine = Machine::new(id.clone(), Wish::of(&task, false), &record, None);
+        let machine = Machine::new(id.clone(), DesiredState::of(&task, false), &record, None);
         self.spawn(id, task, false, machine);
     }
 
     fn spawn(&mut self, id: TaskId, task: Arc<Task>, removed: bool, machine: Machine) {
         let span = tracing::info_span!("task", id = %id);
-        let (wanted, watch) = watch::channel(Wanted { task, removed });
+        let (wanted, watch) = watch::channel(Assignment { task, removed });
         let deps = self.deps.clone();
         let cancel = self.cancel.clone();
         self.actors.insert(id.clone(), wanted);
@@ -238,7 +239,7 @@ impl Runner {
         self.loops.spawn(task.instrument(span));
     }
 
-    fn wish(&self, id: &TaskId, task: Option<Arc<Task>>, removed: bool) {
+    fn update_task(&self, id: &TaskId, task: Option<Arc<Task>>, removed: bool) {
         if let Some(actor) = self.actors.get(id) {
             actor.send_modify(|wanted| {
                 wanted.removed = removed;
@@ -249,24 +250,24 @@ impl Runner {
         }
     }
 
-    /// Every trace of the task is gone.
+    /// Finishes the bookkeeping for a task that has been removed completely.
     async fn gone(&mut self, id: &TaskId) {
         self.actors.remove(id);
-        let before = self.deps.board.remove(id);
-        self.deps.volumes.saw(before.as_ref(), None);
+        let before = self.deps.status_cache.remove(id);
+        self.deps.volumes.task_changed(before.as_ref(), None);
         if self.leaving.is_none() {
             self.deps.reporter.forget(id);
         }
         if let Some(task) = self.held.tasks.get(id).cloned() {
-            // Assigned again in the very moment it was forgotten: it has run, and never will again.
+            // Reassigned just as it was removed. It counts as started, so it never runs again.
             let mut record = known_record(&task);
             record.started = true;
             let mut batch = WriteBatch::default();
             batch.task(&task);
             if let Err(error) = self.deps.local.commit(batch).await {
-                tracing::error!(task = %id, %error, "the task is not saved");
+                tracing::error!(task = %id, %error, "cannot save the task");
             }
-            let machine = Machine::new(id.clone(), Wish::of(&task, false), &record, None);
+            let machine = Machine::new(id.clone(), DesiredState::of(&task, false), &record, None);
             self.spawn(id.clone(), task, false, machine);
         }
         self.set_goal();
@@ -274,41 +275,42 @@ impl Runner {
         if !removing {
             self.collect.notify_one();
         }
-        self.answer_leave().await;
+        self.finish_leave().await;
     }
 
     async fn leave(&mut self, done: oneshot::Sender<()>) {
         self.leaving = Some(done);
-        let nothing = Held {
+        let nothing = AssignmentState {
             revision: self.held.revision,
             ..Default::default()
         };
-        if let Err(error) = self.become_held(nothing).await {
-            tracing::error!(%error, "the node's tasks are stopped, but they stay in the local store");
+        if let Err(error) = self.switch_to(nothing).await {
+            tracing::error!(%error, "stopping the node's tasks, but cannot delete them from the local store");
             for id in self.actors.keys() {
-                self.wish(id, None, true);
+                self.update_task(id, None, true);
             }
         }
-        self.answer_leave().await;
+        self.finish_leave().await;
     }
 
-    async fn answer_leave(&mut self) {
+    async fn finish_leave(&mut self) {
         if self.actors.is_empty()
             && let Some(done) = self.leaving.take()
         {
             let kept = self.deps.runtime.kept_logs().into_iter();
             let kept: Vec<String> = kept.map(|task| task.id).collect();
             if let Err(error) = self.deps.runtime.drop_logs(&kept).await {
-                tracing::error!(%error, "logs of the cluster's tasks stay on this node");
+                tracing::error!(%error, "cannot delete the retained task logs");
             }
-            // Whoever asked may have given up waiting. No set is taken any more.
+            // The caller may have stopped waiting. `leaving` stays set, so further sets are
+            // rejected.
             let _ = done.send(());
             let (never, _) = oneshot::channel();
             self.leaving = Some(never);
         }
     }
 
-    /// Tells the programmer what the kernel should have now.
+    /// Publishes the data plane's desired state to the programmer.
     fn set_goal(&self) {
         let lingering = self
             .actors
@@ -323,7 +325,7 @@ impl Runner {
         });
     }
 
-    /// Managers, role and port survive a restart.
+    /// Persists the managers, role and VXLAN port, and applies a changed port.
     async fn save_session(&mut self) {
         let info = self.session.borrow_and_update().info.clone();
         let Some(info) = info else { return };
@@ -350,13 +352,13 @@ impl Runner {
         batch.session(&info);
         match self.deps.local.commit(batch).await {
             Ok(()) => self.saved = Some(info),
-            Err(error) => tracing::error!(%error, "the managers' addresses are not saved"),
+            Err(error) => tracing::error!(%error, "cannot save the managers' addresses"),
         }
     }
 }
 
-/// What the managers know of a task that this node has no record of: after the loss of the local
-/// store, what ran once must not be started again.
+/// Derives a record from the managers' status of a task, so that a task that has already run is not
+/// started again after the local store is lost.
 fn known_record(task: &Task) -> TaskRecord {
     let status = task.status.clone();
     let status = status.filter(|status| status.state > TaskState::Assigned as i32);

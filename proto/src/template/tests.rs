@@ -112,7 +112,7 @@ fn a_string_literal_may_contain_a_template() {
 }
 
 #[test]
-fn what_nobody_knows_is_named_with_what_there_is() {
+fn an_unknown_placeholder_is_refused_with_the_valid_ones() {
     for text in [
         "A={{.Task.Slots}}",
         "{{}}",

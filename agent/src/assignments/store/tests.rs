@@ -31,8 +31,8 @@ fn task(id: &str, env_bytes: usize) -> Arc<Task> {
     })
 }
 
-fn held(revision: u64, tasks: &[Arc<Task>], rows: u32) -> Held {
-    let mut held = Held {
+fn held(revision: u64, tasks: &[Arc<Task>], rows: u32) -> AssignmentState {
+    let mut held = AssignmentState {
         revision,
         ..Default::default()
     };
@@ -54,19 +54,19 @@ fn held(revision: u64, tasks: &[Arc<Task>], rows: u32) -> Held {
     held
 }
 
-async fn write(store: &LocalStore, old: &Held, new: &Held) {
+async fn write(store: &LocalStore, old: &AssignmentState, new: &AssignmentState) {
     let mut batch = WriteBatch::default();
     batch.assignments(old, new);
     store.commit(batch).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_was_committed_is_there_after_opening_again() {
+async fn committed_state_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let (store, state) = open(dir.path()).await.unwrap();
     assert_eq!(state, LocalState::default());
     let first = held(3, &[task("a", 40_000), task("b", 10)], 500);
-    write(&store, &Held::default(), &first).await;
+    write(&store, &AssignmentState::default(), &first).await;
     // Shrinks a value of several parts, and drops rows.
     let second = held(4, &[task("a", 5), task("b", 10)], 2);
     write(&store, &first, &second).await;
@@ -88,7 +88,7 @@ async fn removed_tasks_stay_until_their_last_trace_is_gone() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
     let first = held(3, &[task("a", 1)], 0);
-    write(&store, &Held::default(), &first).await;
+    write(&store, &AssignmentState::default(), &first).await;
     write(&store, &first, &held(4, &[], 0)).await;
     drop(store);
     let (store, state) = open(dir.path()).await.unwrap();
@@ -106,17 +106,17 @@ async fn no_value_becomes_an_unsynced_blob() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
     let tasks: Vec<_> = (0..8).map(|n| task(&format!("t{n}"), 900 << 10)).collect();
-    write(&store, &Held::default(), &held(1, &tasks, 0)).await;
+    write(&store, &AssignmentState::default(), &held(1, &tasks, 0)).await;
     drop(store);
     let blobs = std::fs::read_dir(dir.path().join("agent/blobs")).unwrap();
     assert_eq!(blobs.count(), 0);
 }
 
 #[tokio::test]
-async fn a_corrupt_store_is_refused_by_its_name_and_left_alone() {
+async fn a_corrupt_store_is_refused_with_its_path() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
-    write(&store, &Held::default(), &held(1, &[task("a", 1)], 0)).await;
+    write(&store, &AssignmentState::default(), &held(1, &[task("a", 1)], 0)).await;
     drop(store);
     let (db, tree) = raw(dir.path()).await;
     tree.put(&part_key("t/a", 0), vec![FORMAT, 0, 1, 0xff, 0xff])
@@ -130,7 +130,7 @@ async fn a_corrupt_store_is_refused_by_its_name_and_left_alone() {
 }
 
 #[tokio::test]
-async fn a_write_that_fails_is_the_last_and_is_told() {
+async fn a_failed_write_is_reported_and_blocks_later_writes() {
     #[derive(Default)]
     struct Full(std::sync::atomic::AtomicBool);
     #[async_trait::async_trait]
@@ -151,20 +151,20 @@ async fn a_write_that_fails_is_the_last_and_is_told() {
         .await
         .unwrap();
     let first = held(1, &[task("a", 1)], 0);
-    write(&store, &Held::default(), &first).await;
+    write(&store, &AssignmentState::default(), &first).await;
     assert!(store.broken().borrow().is_none());
     let mut batch = WriteBatch::default();
     batch.assignments(&first, &held(2, &[task("b", 1)], 0));
     full.0.store(true, std::sync::atomic::Ordering::Relaxed);
     assert!(store.commit(batch.clone()).await.is_err());
     assert!(store.broken().borrow().is_some());
-    // Also when there is space again: what is on the disk is not known.
+    // Writes keep failing after space is freed, because the disk's contents are unknown.
     full.0.store(false, std::sync::atomic::Ordering::Relaxed);
     assert!(store.commit(batch).await.is_err());
 }
 
 #[tokio::test]
-async fn a_store_of_which_some_or_all_is_older_is_refused() {
+async fn a_partly_or_wholly_stale_store_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (db, mark) = (dir.path().join("agent/db"), dir.path().join("agent/mark"));
     let (first, second) = (
@@ -172,7 +172,7 @@ async fn a_store_of_which_some_or_all_is_older_is_refused() {
         held(2, &[task("a", 10), task("b", 10)], 4),
     );
     let (store, _) = open(dir.path()).await.unwrap();
-    write(&store, &Held::default(), &first).await;
+    write(&store, &AssignmentState::default(), &first).await;
     drop(store);
     let (sled, tree) = raw(dir.path()).await;
     let older: Changes = tree
@@ -184,7 +184,7 @@ async fn a_store_of_which_some_or_all_is_older_is_refused() {
     write(&store, &first, &second).await;
     drop(store);
 
-    // Each of the older values alone, and all together.
+    // Restore each old value on its own, then all of them together.
     let one_by_one = older.iter().map(|one| vec![one.clone()]);
     for stale in one_by_one.chain([older.clone()]) {
         let (sled, tree) = raw(dir.path()).await;
@@ -196,7 +196,7 @@ async fn a_store_of_which_some_or_all_is_older_is_refused() {
         tree.apply(stale).unwrap();
         sled.sync().await.unwrap();
         drop((tree, sled));
-        // Closed again at once, if it opens.
+        // If the store opens, close it immediately.
         let refused = open(dir.path()).await.map(drop).err();
         assert_eq!(refused.is_some(), changes, "{undo:?}");
         if let Some(error) = refused {
@@ -210,7 +210,7 @@ async fn a_store_of_which_some_or_all_is_older_is_refused() {
     assert_eq!(state.held, second);
     drop(store);
 
-    // All of it at an earlier commit, as sled leaves it when its end is damaged.
+    // The whole database is at an earlier commit, as sled leaves it when its log tail is damaged.
     assert!(db.exists());
     let whole = std::fs::read(&mark).unwrap();
     std::fs::write(&mark, super::mark(3)).unwrap();
@@ -252,7 +252,7 @@ async fn on_one_thread_a_crash_loses_nothing_that_was_committed() {
         .await
         .unwrap();
     let first = held(3, &[task("a", 40_000), task("b", 10)], 50);
-    write(&store, &Held::default(), &first).await;
+    write(&store, &AssignmentState::default(), &first).await;
     drop(store);
     disk.crash(&mut |_| 0);
     let (_store, state) = LocalStore::open(&disk, Threads::Callers, dir)

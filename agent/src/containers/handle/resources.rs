@@ -7,7 +7,7 @@ use swarm_proto::v1::{BridgeNetwork, ContainerEndpoint, Network, Volume};
 use swarm_proto::{ContainerId, TaskId};
 use tonic::Status;
 
-use super::{Containers, Result, whole};
+use super::{Containers, Result, uncancellable};
 use crate::containers::create::{check_endpoint, resolve_network};
 use crate::containers::networks::PREDEFINED;
 use crate::containers::request::Change;
@@ -23,7 +23,7 @@ use crate::timing::{RETRY, RETRY_MAX};
 impl Containers {
     // Volumes.
 
-    /// All volumes, by name.
+    /// Lists all volumes, sorted by name.
     #[must_use]
     pub fn volumes(&self) -> Vec<VolumeView> {
         let users = volume_removal::users(&self.0);
@@ -31,25 +31,26 @@ impl Containers {
         all.map(|volume| self.volume_view(volume, &users)).collect()
     }
 
-    /// One of them.
+    /// Finds a volume by name.
     ///
     /// # Errors
-    /// "get x: no such volume"
+    /// Fails if the volume does not exist.
     pub fn volume(&self, name: &str) -> Result<VolumeView> {
         let volume = self.0.volumes.get(name)?;
         Ok(self.volume_view(volume, &volume_removal::users(&self.0)))
     }
 
-    /// Makes a volume; an empty name = a random one (it is anonymous then). One that is there with the same driver and options is fine.
+    /// Creates a volume, or returns the existing volume of that name. An empty name creates an
+    /// anonymous volume with a random name.
     ///
     /// # Errors
-    /// A name or an option makes no sense, or there is another one of this name.
+    /// Fails if the name, the driver or an option is invalid.
     pub async fn create_volume(&self, volume: Volume) -> Result<VolumeView> {
         let shared = self.0.clone();
-        let made = whole(async move {
+        let made = uncancellable(async move {
             let (volume, new) = shared.volumes.ensure(volume).await?;
             if new {
-                shared.tell_volume(&volume.name, "create");
+                shared.emit_volume_event(&volume.name, "create");
             }
             Ok(volume)
         });
@@ -57,13 +58,13 @@ impl Containers {
         Ok(self.volume_view(made, &volume_removal::users(&self.0)))
     }
 
-    /// Removes it with all that is in it. With `force`, one that is not there is fine.
+    /// Removes a volume and its data. With `force`, a missing volume is not an error.
     ///
     /// # Errors
-    /// A container has it: "remove x: volume is in use - [id]".
+    /// Fails if a container uses the volume.
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
         let (shared, name) = (self.0.clone(), name.to_owned());
-        match whole(async move { volume_removal::remove(&shared, &name, None).await }).await {
+        match uncancellable(async move { volume_removal::remove(&shared, &name, None).await }).await {
             Err(error) if force && error.kind == ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
@@ -74,10 +75,10 @@ impl Containers {
         volume_removal::release(&self.0, &owner.as_str().into()).await;
     }
 
-    /// Removes volumes that no container has and that `chosen` says yes to.
+    /// Removes the unused volumes for which `chosen` returns true.
     ///
     /// # Errors
-    /// One cannot be removed.
+    /// Fails if a volume cannot be removed.
     pub async fn prune_volumes(
         &self,
         chosen: impl Fn(&VolumeView) -> bool + Send + Sync,
@@ -95,7 +96,7 @@ impl Containers {
                     pruned.removed.push(name);
                     pruned.reclaimed += size;
                 }
-                // A container has taken it meanwhile.
+                // A container has started using it meanwhile.
                 Err(error) if error.kind == ErrorKind::Conflict => {}
                 Err(error) => return Err(error),
             }
@@ -103,20 +104,20 @@ impl Containers {
         Ok(pruned)
     }
 
-    /// Bytes in a volume.
+    /// Returns the size of a volume in bytes.
     ///
     /// # Errors
-    /// There is none, or it cannot be read.
+    /// Fails if the volume does not exist or cannot be read.
     pub async fn volume_size(&self, name: &str) -> Result<u64> {
         self.0.volumes.size(name).await
     }
 
-    // Networks of this node's own.
+    // Node-local networks.
 
-    /// "bridge", "host", "none" and those that people have made.
+    /// Lists the local networks: "bridge", "host", "none" and the user-defined bridges.
     ///
     /// # Errors
-    /// The bridge that is always there cannot be made.
+    /// Fails if the default bridge cannot be created.
     pub async fn networks(&self) -> Result<Vec<NetworkView>> {
         self.0.networks.ensure_default().await?;
         let all = self.list();
@@ -129,10 +130,10 @@ impl Containers {
             .collect())
     }
 
-    /// One of them, by name, ID or a unique prefix of it.
+    /// Finds a local network by name, ID or unique ID prefix.
     ///
     /// # Errors
-    /// "network x not found"
+    /// Fails if the reference matches no network or is ambiguous.
     pub async fn network(&self, reference: &str) -> Result<NetworkView> {
         self.0.networks.ensure_default().await?;
         let all = self.list();
@@ -157,32 +158,32 @@ impl Containers {
         }
     }
 
-    /// The cluster's networks, as a manager has them now; none while the node is in no swarm.
+    /// Fetches the cluster networks from a manager. Empty while the node is not in a swarm.
     ///
     /// # Errors
-    /// No manager answers.
+    /// Fails if no manager responds.
     pub async fn cluster_networks(&self) -> std::result::Result<Vec<Network>, Status> {
         self.0.attachments.networks().await
     }
 
-    /// Makes a bridge; `id` and `created_at` are filled in here, and `pool` if it is empty.
+    /// Creates a bridge network. Fills in `id`, `created_at` and, if it is empty, `pool`.
     ///
     /// # Errors
-    /// The name is taken, or its subnet overlaps another one's.
+    /// Fails if the name is taken or the subnet overlaps that of another network.
     pub async fn create_network(&self, network: BridgeNetwork) -> Result<NetworkView> {
         let shared = self.0.clone();
-        let made = whole(async move {
+        let made = uncancellable(async move {
             let made = shared.networks.create(network).await?;
-            shared.tell_of_network(&made, "create");
+            shared.emit_network_event(&made, "create");
             Ok(made)
         });
         Ok(network_view(NetworkDriver::Bridge, made.await?, &[]))
     }
 
-    /// Removes it.
+    /// Removes a local network.
     ///
     /// # Errors
-    /// A container is on it, or it is one that is always there.
+    /// Fails if a container is connected to it or it is predefined.
     pub async fn remove_network(&self, reference: &str) -> Result<()> {
         let _uses = self.0.uses.write().await;
         let NetworkView {
@@ -210,14 +211,15 @@ impl Containers {
             )));
         }
         self.0.networks.remove(&network.id).await?;
-        self.0.tell_of_network(&network, "destroy");
+        self.0.emit_network_event(&network, "destroy");
         Ok(())
     }
 
-    /// Removes bridges that no running container is on and that `chosen` says yes to; returns their names.
+    /// Removes the bridges that have no running container and for which `chosen` returns true.
+    /// Returns their names.
     ///
     /// # Errors
-    /// One cannot be removed.
+    /// Fails if a bridge cannot be removed.
     pub async fn prune_networks(
         &self,
         chosen: impl Fn(&NetworkView) -> bool + Send + Sync,
@@ -230,7 +232,7 @@ impl Containers {
             }
             match self.remove_network(&view.network.id).await {
                 Ok(()) => removed.push(view.network.name),
-                // A container has come, or somebody was faster.
+                // A container has connected, or another request has removed the network.
                 Err(error) if matches!(error.kind, ErrorKind::Forbidden | ErrorKind::NotFound) => {}
                 Err(error) => return Err(error),
             }
@@ -238,34 +240,35 @@ impl Containers {
         Ok(removed)
     }
 
-    /// Puts a container on one more network, also while it runs. `endpoint.network_id` is the network: name or ID.
+    /// Connects a container to another network, even while it is running. `endpoint.network_id`
+    /// may be a name or an ID.
     ///
     /// # Errors
-    /// It is on it already, or has the host's network or none.
+    /// Fails if the container is already connected or has no network namespace of its own.
     pub async fn connect(&self, reference: &str, mut endpoint: ContainerEndpoint) -> Result<()> {
-        let view = self.own(reference, "connect")?;
+        let view = self.standalone(reference, "connect")?;
         resolve_network(&self.0, &mut endpoint).await?;
         check_endpoint(&endpoint)?;
         self.change(reference, &view, Change::Connect(endpoint))
             .await
     }
 
-    /// Takes away the name that it has for another container.
+    /// Removes a container's link (`--link`) with this alias.
     ///
     /// # Errors
-    /// It has none of this name.
+    /// Fails if there is no such link.
     pub async fn unlink(&self, reference: &str, alias: &str) -> Result<()> {
-        let view = self.own(reference, "unlink")?;
+        let view = self.standalone(reference, "unlink")?;
         self.change(reference, &view, Change::Unlink(alias.to_owned()))
             .await
     }
 
-    /// Takes it off a network.
+    /// Disconnects a container from a network.
     ///
     /// # Errors
-    /// It is not on it; with `force`, that is fine if the network is gone.
+    /// Fails if the container is not connected, unless `force` is set and the network is gone.
     pub async fn disconnect(&self, reference: &str, network: &str, force: bool) -> Result<()> {
-        let view = self.own(reference, "disconnect")?;
+        let view = self.standalone(reference, "disconnect")?;
         let networking = view.container.networking.clone().unwrap_or_default();
         let mut endpoints = networking.endpoints.into_iter();
         let clusters = endpoints.find(|one| {
@@ -275,7 +278,7 @@ impl Containers {
         let network = match self.0.networks.find(network) {
             Ok(network) => network.id,
             Err(_) if let Some(endpoint) = clusters => endpoint.network_id,
-            // It may name one that is gone.
+            // The reference may name a network that no longer exists.
             Err(_) if force => network.to_owned(),
             Err(error) => return Err(error),
         };
@@ -283,10 +286,11 @@ impl Containers {
             .await
     }
 
-    /// Takes every container off the networks of the swarm that this node has left: their addresses will be others'.
+    /// Disconnects every container from the networks of the swarm that this node has left, because
+    /// their addresses will be reassigned.
     ///
     /// # Errors
-    /// The first container that could not be taken off. The others are all the same.
+    /// Returns the first error. The remaining containers are still disconnected.
     pub async fn leave_swarm(&self) -> Result<()> {
         let mut result = Ok(());
         for view in self.list().iter().filter(|view| view.task.is_none()) {
@@ -298,7 +302,7 @@ impl Containers {
         result
     }
 
-    /// Has containers ask again for the attachments that the managers have lost. Never returns.
+    /// Requests again the attachments that the managers have lost. Never returns.
     pub(super) async fn keep_attached(self) {
         loop {
             let lost = self.0.attachments.lost().await;
@@ -308,17 +312,17 @@ impl Containers {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(RETRY_MAX);
             }
-            // They count as lost until the next assignments have come: do not ask again at once.
+            // They count as lost until the next assignments arrive, so do not retry immediately.
             tokio::time::sleep(RETRY).await;
         }
     }
 
-    /// Has each of these containers ask again. True if none has failed.
+    /// Reattaches each of these containers. Returns true if none failed.
     async fn reattach(&self, lost: &BTreeMap<ContainerId, Vec<TaskId>>, may_move: bool) -> bool {
         let mut is_done = true;
         for (id, lost) in lost {
-            // It may be gone by now.
-            let Ok(view) = self.own(id, "attach") else {
+            // The container may have been removed meanwhile.
+            let Ok(view) = self.standalone(id, "attach") else {
                 continue;
             };
             let lost = lost.clone();
@@ -326,7 +330,7 @@ impl Containers {
                 .change(id, &view, Change::Reattach { lost, may_move })
                 .await
             {
-                tracing::warn!(container = %id, %error, "a container is not on its networks again yet");
+                tracing::warn!(container = %id, %error, "cannot reattach a container to its networks, trying again");
                 is_done = false;
             }
         }
@@ -343,7 +347,7 @@ impl Containers {
     }
 }
 
-/// The networks that are no bridges.
+/// Returns the predefined networks that are not bridges: "host" and "none".
 fn predefined() -> [(NetworkDriver, BridgeNetwork); 2] {
     let named = |name: &str| BridgeNetwork {
         id: name.to_owned(),

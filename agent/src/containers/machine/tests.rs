@@ -1,4 +1,4 @@
-//! Whatever people ask, in whatever order the steps are done: nobody waits for ever, and no program runs twice.
+//! For any order of requests and step results, every request completes and no container runs twice.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,15 @@ use swarm_proto::v1::HealthConfig;
 
 use super::*;
 
-/// What is outside of the machine: the process, the steps under way, and the people who wait.
+/// A model of the machine's environment: the process, steps in flight and waiting requests.
 struct World {
     machine: Machine,
-    /// Its first process is there.
+    /// Whether the main process exists.
     alive: bool,
     steps: Vec<Action>,
-    /// With the answer, once it is given.
-    tickets: BTreeMap<Ticket, Option<Result<bool, ContainerError>>>,
-    told: Vec<Happened>,
+    /// Each request's response, once it has one.
+    responses: BTreeMap<RequestId, Option<Result<bool, ContainerError>>>,
+    emitted: Vec<LifecycleEvent>,
     clock: i64,
 }
 
@@ -26,8 +26,8 @@ impl World {
             machine: Machine::new(container),
             alive: false,
             steps: Vec::new(),
-            tickets: BTreeMap::new(),
-            told: Vec::new(),
+            responses: BTreeMap::new(),
+            emitted: Vec::new(),
             clock: 0,
         }
     }
@@ -44,22 +44,22 @@ impl World {
         self.machine.phase()
     }
 
-    fn ask(&mut self, request: Request) -> Ticket {
-        let ticket = self.tickets.len() as Ticket;
-        self.tickets.insert(ticket, None);
-        self.on(Event::Asked(ticket, request));
-        ticket
+    fn ask(&mut self, request: Request) -> RequestId {
+        let request_id = self.responses.len() as RequestId;
+        self.responses.insert(request_id, None);
+        self.on(Event::Request(request_id, request));
+        request_id
     }
 
     fn on(&mut self, event: Event) {
         for action in self.machine.on(event) {
             match action {
-                Action::Answer(ticket, answer) => {
-                    let waiting = self.tickets.get_mut(&ticket).expect("somebody has asked");
-                    assert!(waiting.is_none(), "answered twice: {answer:?}");
-                    *waiting = Some(answer);
+                Action::Respond(request_id, response) => {
+                    let waiting = self.responses.get_mut(&request_id).expect("the request exists");
+                    assert!(waiting.is_none(), "answered twice: {response:?}");
+                    *waiting = Some(response);
                 }
-                Action::Tell(happened) => self.told.push(happened),
+                Action::Emit(event) => self.emitted.push(event),
                 Action::CheckHealth | Action::Forget => {}
                 Action::Launch => {
                     assert!(!self.alive, "it runs already");
@@ -74,8 +74,8 @@ impl World {
         }
     }
 
-    /// Does one of the steps under way, well or not. False if none can be done now.
-    fn step(&mut self, which: usize, well: bool) -> bool {
+    /// Completes one step in flight, successfully or not. Returns false if none can complete now.
+    fn step(&mut self, which: usize, succeeds: bool) -> bool {
         let can = |step: &&Action| !matches!(step, Action::Watch) || !self.alive;
         let open: Vec<Action> = self.steps.iter().filter(can).cloned().collect();
         if open.is_empty() {
@@ -85,9 +85,9 @@ impl World {
         let place = self.steps.iter().position(|one| *one == step);
         self.steps.remove(place.expect("one of them"));
         let failed = || ContainerError::failed("on purpose");
-        let result = if well { Ok(()) } else { Err(failed()) };
+        let result = if succeeds { Ok(()) } else { Err(failed()) };
         let event = match step {
-            Action::Launch if well => {
+            Action::Launch if succeeds => {
                 self.alive = true;
                 let at = self.now();
                 Event::Started { pid: 7, at }
@@ -98,25 +98,25 @@ impl World {
             },
             Action::Watch => {
                 let exit = Exit {
-                    code: i32::from(!well),
+                    code: i32::from(!succeeds),
                     oom_killed: false,
                 };
                 let (at, ran) = (self.now(), Duration::from_secs(1));
                 Event::Exited { exit, at, ran }
             }
-            // Its end is seen by whoever watches it.
+            // The watch step reports the exit.
             Action::Stop { .. } => {
                 self.alive = false;
                 return true;
             }
-            Action::Signal(ticket, signal) => {
-                self.alive &= !well;
-                Event::Signalled(ticket, signal, result)
+            Action::Signal(request_id, signal) => {
+                self.alive &= !succeeds;
+                Event::Signalled(request_id, signal, result)
             }
-            Action::Freeze(ticket, frozen) => Event::Frozen(ticket, frozen, result),
-            Action::Change(ticket) => {
+            Action::Freeze(request_id, frozen) => Event::Frozen(request_id, frozen, result),
+            Action::Change(request_id) => {
                 let container = Box::new(self.machine.container().clone());
-                Event::Changed(ticket, result.map(|()| container))
+                Event::Changed(request_id, result.map(|()| container))
             }
             Action::Release => {
                 assert!(!self.alive);
@@ -125,7 +125,7 @@ impl World {
             Action::Delay(_, wait) => Event::Due(wait),
             Action::Remove { .. } => {
                 assert!(!self.alive, "removed while it runs");
-                match well {
+                match succeeds {
                     true => Event::Removed,
                     false => Event::RemoveFailed(failed()),
                 }
@@ -136,7 +136,7 @@ impl World {
         true
     }
 
-    /// Until nothing is left to do.
+    /// Completes steps until none can complete.
     fn settle(&mut self) {
         for _ in 0..1000 {
             if !self.step(0, true) {
@@ -146,15 +146,15 @@ impl World {
         panic!("it never comes to rest: {:?}", self.steps);
     }
 
-    fn answer(&self, ticket: Ticket) -> &Result<bool, ContainerError> {
-        self.tickets[&ticket].as_ref().expect("it is answered")
+    fn response(&self, request_id: RequestId) -> &Result<bool, ContainerError> {
+        self.responses[&request_id].as_ref().expect("it is answered")
     }
 
     fn started(container: Container) -> Self {
         let mut world = Self::new(container);
-        let ticket = world.ask(Request::Start);
+        let request_id = world.ask(Request::Start);
         world.settle();
-        assert_eq!(world.answer(ticket), &Ok(true));
+        assert_eq!(world.response(request_id), &Ok(true));
         world
     }
 
@@ -171,7 +171,7 @@ impl World {
         self.on(Event::Released);
     }
 
-    /// The wait before the next start.
+    /// Returns the pending restart delay.
     fn delay(&self) -> Option<Duration> {
         self.steps.iter().find_map(|step| match step {
             Action::Delay(delay, _) => Some(*delay),
@@ -191,7 +191,7 @@ fn container(when: RestartWhen, max_retries: u32) -> Container {
     }
 }
 
-const OWN: Ending = Ending {
+const OWN: StopParams = StopParams {
     signal: None,
     grace: None,
 };
@@ -225,20 +225,20 @@ proptest! {
         let when = RestartWhen::try_from(when).expect("one of four");
         let auto_remove = auto_remove && when == RestartWhen::No;
         let mut world = World::new(Container { auto_remove, ..container(when, 3) });
-        for (request, which, well) in turns {
+        for (request, which, succeeds) in turns {
             match request {
                 Some(_) if world.machine.is_gone() => break,
                 Some(request) => {
  world.ask(request);
  }
                 None => {
- world.step(which, well);
+ world.step(which, succeeds);
  }
             }
         }
         world.settle();
-        for (ticket, answer) in &world.tickets {
-            prop_assert!(answer.is_some(), "{ticket} waits for ever");
+        for (request_id, response) in &world.responses {
+            prop_assert!(response.is_some(), "{request_id} waits for ever");
         }
         let phase = world.phase();
         prop_assert!(phase != ContainerPhase::Restarting, "its restart is forgotten");
@@ -247,7 +247,7 @@ proptest! {
     }
 
     #[test]
-    fn an_earlier_processs_container_is_where_its_rule_wants_it(
+    fn an_adopted_container_follows_its_restart_policy(
         when in 0..4_i32,
         phase in 0..7_i32,
         by_hand in any::<bool>(),
@@ -270,7 +270,7 @@ proptest! {
         (world.machine, world.alive) = (machine, runs);
         world.steps = first.into_iter().filter(|step| !matches!(step, Action::CheckHealth)).collect();
         prop_assert!(!runs || world.steps == [Action::Watch], "what runs is not disturbed");
-        // `settle` would end a program that is watched: it ends only if it is dead.
+        // `settle` completes the watch step only if the process is dead.
         world.settle();
         let lost = matches!(phase, ContainerPhase::Running | ContainerPhase::Paused);
         let starts = match when {
@@ -286,7 +286,7 @@ proptest! {
 }
 
 #[test]
-fn waits_double_up_to_a_minute_and_begin_anew_after_a_good_run() {
+fn the_restart_delay_doubles_up_to_a_minute_and_resets_after_a_long_run() {
     let mut world = World::started(container(RestartWhen::Always, 0));
     let mut waits = Vec::new();
     for _ in 0..12 {
@@ -297,12 +297,12 @@ fn waits_double_up_to_a_minute_and_begin_anew_after_a_good_run() {
     assert_eq!(waits[..4], [100, 200, 400, 800]);
     assert_eq!(waits[10..], [60_000, 60_000]);
     assert_eq!(world.machine.progress().restarts, 12);
-    world.exit(0, GOOD_RUN);
+    world.exit(0, DELAY_RESET_AFTER);
     assert_eq!(world.delay(), Some(DELAY));
 }
 
 #[test]
-fn only_failures_are_restarted_by_on_failure_and_so_often_as_it_says() {
+fn on_failure_restarts_only_failures_up_to_max_retries() {
     let mut world = World::started(container(RestartWhen::OnFailure, 2));
     for _ in 0..2 {
         world.exit(1, Duration::ZERO);
@@ -317,30 +317,30 @@ fn only_failures_are_restarted_by_on_failure_and_so_often_as_it_says() {
 }
 
 #[test]
-fn what_a_person_stops_stays_so_and_is_told_in_order() {
+fn a_manually_stopped_container_stays_stopped_and_emits_events_in_order() {
     for request in [
         Request::Stop(OWN),
         Request::Kill(libc::SIGKILL),
         Request::Kill(libc::SIGTERM),
     ] {
         let mut world = World::started(container(RestartWhen::Always, 0));
-        let ticket = world.ask(request.clone());
+        let request_id = world.ask(request.clone());
         world.settle();
-        assert_eq!(world.answer(ticket), &Ok(true));
+        assert_eq!(world.response(request_id), &Ok(true));
         assert_eq!(world.phase(), ContainerPhase::Exited, "{request:?}");
     }
     let mut world = World::started(container(RestartWhen::Always, 0));
     world.ask(Request::Stop(OWN));
     world.settle();
     let ran = Duration::from_secs(1);
-    let told = [
-        Happened::Start,
-        Happened::Kill(15),
-        Happened::Die { code: 0, ran },
-        Happened::Stop,
+    let emitted = [
+        LifecycleEvent::Start,
+        LifecycleEvent::Kill(15),
+        LifecycleEvent::Die { code: 0, ran },
+        LifecycleEvent::Stop,
     ];
-    assert_eq!(world.told, told);
-    // A signal that asks for something else changes no rule.
+    assert_eq!(world.emitted, emitted);
+    // A signal other than a stop signal leaves the restart policy in force.
     let mut world = World::started(container(RestartWhen::Always, 0));
     world.ask(Request::Kill(libc::SIGHUP));
     world.settle();
@@ -348,15 +348,15 @@ fn what_a_person_stops_stays_so_and_is_told_in_order() {
 }
 
 #[test]
-fn a_container_that_removes_itself_is_gone_after_its_end_and_not_after_a_restart() {
+fn auto_remove_applies_after_an_exit_but_not_after_a_restart() {
     let own = Container {
         auto_remove: true,
         ..container(RestartWhen::No, 0)
     };
     let mut world = World::started(own);
-    let ticket = world.ask(Request::Restart(OWN));
+    let request_id = world.ask(Request::Restart(OWN));
     world.settle();
-    assert_eq!(world.answer(ticket), &Ok(true));
+    assert_eq!(world.response(request_id), &Ok(true));
     assert!(world.alive);
     world.exit(0, Duration::ZERO);
     assert_eq!(world.steps, [Action::Remove { volumes: true }]);
@@ -367,18 +367,18 @@ fn a_container_that_removes_itself_is_gone_after_its_end_and_not_after_a_restart
 #[test]
 fn a_running_container_is_removed_only_by_force() {
     let mut world = World::started(container(RestartWhen::No, 0));
-    let ticket = world.ask(Request::Remove(Remove::default()));
-    let error = world.answer(ticket).as_ref().unwrap_err().to_string();
+    let request_id = world.ask(Request::Remove(Remove::default()));
+    let error = world.response(request_id).as_ref().unwrap_err().to_string();
     assert_eq!(
         error,
         "container is running: stop the container before removing or force remove"
     );
-    let ticket = world.ask(Request::Remove(Remove {
+    let request_id = world.ask(Request::Remove(Remove {
         force: true,
         volumes: false,
     }));
     world.settle();
-    assert_eq!(world.answer(ticket), &Ok(true));
+    assert_eq!(world.response(request_id), &Ok(true));
     assert!(world.machine.is_gone());
 }
 
@@ -426,7 +426,7 @@ fn health_is_starting_then_healthy_then_unhealthy_and_back() {
         HEALTH_RESULTS
     );
     assert_eq!(
-        world.told[1..],
-        ["healthy", "unhealthy", "healthy"].map(|one| Happened::Health(one.to_owned()))
+        world.emitted[1..],
+        ["healthy", "unhealthy", "healthy"].map(|one| LifecycleEvent::Health(one.to_owned()))
     );
 }

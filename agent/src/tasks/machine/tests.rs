@@ -4,21 +4,21 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// What outlives the agent, and what the managers were told.
+/// The state that survives an agent crash, and the states reported to the managers.
 #[derive(Debug, Default)]
 struct Node {
     saved: TaskRecord,
     container: Option<ContainerState>,
     sandbox: bool,
     starts: u32,
-    told: Vec<i32>,
+    reported: Vec<i32>,
     forgotten: bool,
 }
 
 struct Life {
     machine: Machine,
-    /// Steps begun and not yet come back.
-    flying: Vec<Action>,
+    /// Steps in flight.
+    in_flight: Vec<Action>,
 }
 
 const ENDED: Exit = Exit {
@@ -26,9 +26,9 @@ const ENDED: Exit = Exit {
     oom_killed: false,
 };
 
-/// Of a task on a network.
-fn wish(desired: i32) -> Wish {
-    Wish {
+/// Returns the desired state of a task with one network.
+fn desired_state(desired: i32) -> DesiredState {
+    DesiredState {
         desired,
         removed: false,
         networks: 1,
@@ -50,47 +50,47 @@ impl Node {
 
     fn begin(&mut self, desired: i32) -> Life {
         let id = TaskId::from("a");
-        let wish = wish(desired);
-        let mut machine = Machine::new(id, wish, &self.saved, self.container.clone());
-        // Reconciling removes what nobody claims.
+        let desired_state = desired_state(desired);
+        let mut machine = Machine::new(id, desired_state, &self.saved, self.container.clone());
+        // Reconciling removes a sandbox that no task claims.
         self.sandbox &= machine.has_sandbox();
-        let flying = machine.steps();
+        let in_flight = machine.steps();
         let mut life = Life {
             machine,
-            flying: Vec::new(),
+            in_flight: Vec::new(),
         };
-        self.take(&mut life, flying);
+        self.take(&mut life, in_flight);
         life
     }
 
     fn take(&mut self, life: &mut Life, actions: Vec<Action>) {
         for action in actions {
             match action {
-                Action::Report(status) => self.tell(&status),
-                other => life.flying.push(other),
+                Action::Report(status) => self.report(&status),
+                other => life.in_flight.push(other),
             }
         }
     }
 
-    fn tell(&mut self, status: &TaskStatus) {
+    fn report(&mut self, status: &TaskStatus) {
         if terminal(status) {
             assert!(!self.sandbox, "address given back while it is in use");
             assert!(!self.running(), "ended while its container runs");
         }
-        let ended = self.told.iter().find(|s| **s > TaskState::Running as i32);
+        let ended = self.reported.iter().find(|s| **s > TaskState::Running as i32);
         if let Some(ended) = ended {
             assert_eq!(*ended, status.state, "a second end");
         }
-        self.told.push(status.state);
+        self.reported.push(status.state);
     }
 
-    /// The effect of a step, and what comes back of it.
+    /// Applies a step's effect and returns its event.
     fn effect(&mut self, action: &Action, machine: &Machine, fail: bool) -> Option<Event> {
         Some(match action {
             Action::Report(_) => return None,
             Action::Pull if fail => Event::PrepareFailed(Prepare::Image, failure()),
             Action::Pull => Event::ImageReady,
-            Action::EnsureSandbox { patient: false } if fail => {
+            Action::EnsureSandbox { retry_forever: false } if fail => {
                 Event::PrepareFailed(Prepare::Sandbox, failure())
             }
             Action::EnsureSandbox { .. } => {
@@ -129,9 +129,9 @@ impl Node {
             Action::CheckHealth { passed: false } => Event::Healthy,
             Action::CheckHealth { passed: true } if fail => Event::Unhealthy(Vec::new()),
             Action::CheckHealth { passed: true } => return None,
-            Action::AwaitWithdrawal => Event::WaitedEnough,
+            Action::AwaitWithdrawal => Event::WithdrawalTimedOut,
             Action::Drain => Event::Drained,
-            Action::AwaitUnserved => Event::Unserved,
+            Action::AwaitOutOfRotation => Event::OutOfRotation,
             Action::Stop { .. } if fail => Event::StopStuck("test".to_owned()),
             Action::Stop { .. } => {
                 if self.running() {
@@ -146,7 +146,7 @@ impl Node {
             Action::Finish(status) => {
                 self.saved.status = Some(status.clone());
                 self.saved.started = machine.record().started;
-                self.tell(status);
+                self.report(status);
                 Event::Finished
             }
             Action::RemoveContainer => {
@@ -160,9 +160,9 @@ impl Node {
         })
     }
 
-    /// One step comes back. False if it goes on waiting.
+    /// Completes one step. Returns false if the step keeps waiting.
     fn finish(&mut self, life: &mut Life, which: usize, fail: bool) -> bool {
-        let action = life.flying.remove(which);
+        let action = life.in_flight.remove(which);
         let waits = matches!(action, Action::Watch | Action::CheckHealth { passed: true });
         match self.effect(&action, &life.machine, fail) {
             Some(event) => {
@@ -171,7 +171,7 @@ impl Node {
                 true
             }
             None if waits => {
-                life.flying.insert(which, action);
+                life.in_flight.insert(which, action);
                 false
             }
             None => true,
@@ -185,7 +185,7 @@ enum Step {
         which: usize,
         fail: bool,
     },
-    /// The agent dies; a step may have had its effect without anybody knowing.
+    /// The agent crashes. Steps in flight may have taken effect without reporting it.
     Crash {
         effects: Vec<bool>,
     },
@@ -218,16 +218,16 @@ proptest! {
         let mut life = node.begin(desired);
         for step in steps {
             match step {
-                Step::Finish { which, fail } if !life.flying.is_empty() => {
-                    let which = which % life.flying.len();
+                Step::Finish { which, fail } if !life.in_flight.is_empty() => {
+                    let which = which % life.in_flight.len();
                     node.finish(&mut life, which, fail);
                 }
                 Step::Finish { .. } => {}
                 Step::Crash { effects } => {
-                    let Life { machine, flying } = life;
-                    for (action, done) in flying.iter().zip(effects) {
-                        let told = matches!(action, Action::Finish(_));
-                        if done && !told {
+                    let Life { machine, in_flight } = life;
+                    for (action, done) in in_flight.iter().zip(effects) {
+                        let reported = matches!(action, Action::Finish(_));
+                        if done && !reported {
                             node.effect(action, &machine, false);
                         }
                     }
@@ -235,7 +235,7 @@ proptest! {
                 }
                 Step::Want(state) => {
                     desired = desired.max(state);
-                    let event = Event::Wanted(wish(desired));
+                    let event = Event::Desired(desired_state(desired));
                     let actions = life.machine.on(event);
                     node.take(&mut life, actions);
                 }
@@ -244,8 +244,8 @@ proptest! {
                     node.container = Some(ContainerState::Exited(exit));
                 },
                 Step::Save => {
-                    // Without waiting for it, the newest record reaches the disk sooner or later. A terminal
-                    // one does only with its own step.
+                    // The newest record reaches the disk asynchronously. A terminal record is saved
+                    // only by its own step.
                     if !terminal(life.machine.status()) && !terminal(&node.saved.status.clone().unwrap_or_default()) {
                         node.saved = life.machine.record();
                     }
@@ -253,16 +253,16 @@ proptest! {
             }
             prop_assert!(node.starts <= 1, "started twice");
         }
-        // Whatever happened: no longer assigned, it goes without a trace.
-        let actions = life.machine.on(Event::Wanted(Wish { removed: true, ..wish(desired) }));
+        // Once unassigned, the task must be removed completely, whatever happened before.
+        let actions = life.machine.on(Event::Desired(DesiredState { removed: true, ..desired_state(desired) }));
         node.take(&mut life, actions);
         for _ in 0..100 {
-            let ready = (0..life.flying.len()).any(|which| node.finish(&mut life, which, false));
+            let ready = (0..life.in_flight.len()).any(|which| node.finish(&mut life, which, false));
             if !ready {
                 break;
             }
         }
-        prop_assert!(node.forgotten, "stuck with {:?} in {:?}", life.flying, life.machine);
+        prop_assert!(node.forgotten, "stuck with {:?} in {:?}", life.in_flight, life.machine);
         prop_assert!(node.container.is_none() && !node.sandbox);
         prop_assert!(node.starts <= 1);
     }
@@ -280,16 +280,16 @@ fn a_container_that_does_not_stop_is_reported_and_tried_again() {
     };
     let running = Some(ContainerState::Running { pid: 1 });
     let shutdown = TaskState::Shutdown as i32;
-    let mut machine = Machine::new(id, wish(shutdown), &record, running);
+    let mut machine = Machine::new(id, desired_state(shutdown), &record, running);
     assert_eq!(machine.steps(), [Action::AwaitWithdrawal]);
     assert_eq!(machine.steps(), []);
-    let withdrawn = Wish {
+    let withdrawn = DesiredState {
         withdrawn: true,
-        ..wish(shutdown)
+        ..desired_state(shutdown)
     };
-    let actions = machine.on(Event::Wanted(withdrawn));
+    let actions = machine.on(Event::Desired(withdrawn));
     assert_eq!(actions, [Action::Drain]);
-    assert_eq!(machine.on(Event::WaitedEnough), []);
+    assert_eq!(machine.on(Event::WithdrawalTimedOut), []);
     let actions = machine.on(Event::Drained);
     assert_eq!(actions, [Action::Stop { attempt: 0 }]);
     let actions = machine.on(Event::StopStuck("test".to_owned()));
@@ -303,7 +303,7 @@ fn the_first_cause_of_an_end_is_the_one_reported() {
     let id = TaskId::from("a");
     let running = Some(ContainerState::Running { pid: 1 });
     let desired = TaskState::Running as i32;
-    let mut machine = Machine::new(id, wish(desired), &TaskRecord::default(), running);
+    let mut machine = Machine::new(id, desired_state(desired), &TaskRecord::default(), running);
     machine.steps();
     machine.on(Event::SandboxReady(Vec::new()));
     machine.on(Event::Unhealthy(Vec::new()));
@@ -317,7 +317,7 @@ fn the_first_cause_of_an_end_is_the_one_reported() {
     assert_eq!(status.err, "task: unhealthy container");
 }
 
-/// A task that runs well.
+/// Returns the machine of a running, healthy task.
 fn healthy() -> Machine {
     let running = Some(ContainerState::Running { pid: 1 });
     let record = TaskRecord {
@@ -328,7 +328,7 @@ fn healthy() -> Machine {
         }),
         started: true,
     };
-    let wanted = wish(TaskState::Running as i32);
+    let wanted = desired_state(TaskState::Running as i32);
     let mut machine = Machine::new("a".into(), wanted, &record, running);
     machine.steps();
     machine.on(Event::SandboxReady(Vec::new()));
@@ -336,40 +336,40 @@ fn healthy() -> Machine {
 }
 
 #[test]
-fn what_is_no_longer_healthy_is_stopped_when_nobody_sends_it_requests() {
+fn an_unhealthy_task_is_stopped_once_it_is_out_of_rotation() {
     let mut machine = healthy();
     let actions = machine.on(Event::Unhealthy(Vec::new()));
-    let [Action::Report(status), Action::AwaitUnserved] = actions.as_slice() else {
+    let [Action::Report(status), Action::AwaitOutOfRotation] = actions.as_slice() else {
         panic!("{actions:?}");
     };
     assert!(!status.healthy && status.state() == TaskState::Running);
-    assert_eq!(machine.on(Event::Unserved), [Action::Stop { attempt: 0 }]);
+    assert_eq!(machine.on(Event::OutOfRotation), [Action::Stop { attempt: 0 }]);
 }
 
 #[test]
-fn what_becomes_unhealthy_while_it_is_withdrawn_is_not_waited_for() {
+fn a_task_that_turns_unhealthy_during_withdrawal_is_not_drained() {
     let mut machine = healthy();
-    let ending = wish(TaskState::Shutdown as i32);
-    let actions = machine.on(Event::Wanted(ending));
+    let ending = desired_state(TaskState::Shutdown as i32);
+    let actions = machine.on(Event::Desired(ending));
     assert_eq!(actions, [Action::AwaitWithdrawal]);
     assert_eq!(machine.on(Event::Unhealthy(Vec::new())), []);
-    let withdrawn = Wish {
+    let withdrawn = DesiredState {
         withdrawn: true,
         ..ending
     };
-    let actions = machine.on(Event::Wanted(withdrawn));
+    let actions = machine.on(Event::Desired(withdrawn));
     assert_eq!(actions, [Action::Stop { attempt: 0 }]);
 }
 
 #[test]
 fn a_task_is_drained_even_if_the_agent_first_sees_it_already_withdrawn() {
-    let withdrawn = Wish {
+    let withdrawn = DesiredState {
         withdrawn: true,
-        ..wish(TaskState::Shutdown as i32)
+        ..desired_state(TaskState::Shutdown as i32)
     };
     // Both changes arrive in one update.
     let mut machine = healthy();
-    assert_eq!(machine.on(Event::Wanted(withdrawn)), [Action::Drain]);
+    assert_eq!(machine.on(Event::Desired(withdrawn)), [Action::Drain]);
     // The agent restarts during the drain.
     let running = Some(ContainerState::Running { pid: 1 });
     let mut machine = Machine::new("a".into(), withdrawn, &machine.record(), running);
@@ -379,37 +379,37 @@ fn a_task_is_drained_even_if_the_agent_first_sees_it_already_withdrawn() {
 
 #[test]
 fn a_task_with_only_a_host_port_is_drained_without_a_withdrawal() {
-    let shutdown = Wish {
+    let shutdown = DesiredState {
         networks: 0,
-        ..wish(TaskState::Shutdown as i32)
+        ..desired_state(TaskState::Shutdown as i32)
     };
     let first_step = |ports| {
         let mut machine = healthy();
         machine.on(Event::SandboxReady(ports));
-        machine.on(Event::Wanted(shutdown))
+        machine.on(Event::Desired(shutdown))
     };
     assert_eq!(first_step(vec![PortConfig::default()]), [Action::Drain]);
     assert_eq!(first_step(Vec::new()), [Action::Stop { attempt: 0 }]);
 }
 
 #[test]
-fn a_running_task_that_becomes_published_gets_one_more_place() {
+fn a_running_task_that_becomes_published_gets_another_attachment() {
     let running = Some(ContainerState::Running { pid: 1 });
     let desired = TaskState::Running as i32;
-    let mut machine = Machine::new("a".into(), wish(desired), &TaskRecord::default(), running);
+    let mut machine = Machine::new("a".into(), desired_state(desired), &TaskRecord::default(), running);
     machine.steps();
-    let published = Wish {
+    let published = DesiredState {
         networks: 2,
-        ..wish(desired)
+        ..desired_state(desired)
     };
-    // While the first sandbox is made, and once it is there.
-    let again = [Action::EnsureSandbox { patient: true }];
-    assert_eq!(machine.on(Event::Wanted(published)), []);
+    // A network is added during sandbox creation, and another one after it.
+    let again = [Action::EnsureSandbox { retry_forever: true }];
+    assert_eq!(machine.on(Event::Desired(published)), []);
     assert_eq!(machine.on(Event::SandboxReady(Vec::new())), again);
     machine.on(Event::SandboxReady(Vec::new()));
-    let more = Wish {
+    let more = DesiredState {
         networks: 3,
         ..published
     };
-    assert_eq!(machine.on(Event::Wanted(more)), again);
+    assert_eq!(machine.on(Event::Desired(more)), again);
 }

@@ -5,24 +5,25 @@ use std::pin::pin;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::timing::TURN_MAX;
+use crate::timing::FILES_LOCK_TIMEOUT;
 
-/// A fair lock that its waiters give up on when one holder hangs.
+/// A FIFO lock whose waiters give up if one holder hangs.
 #[derive(Debug, Default)]
-pub(crate) struct Turn {
+pub(crate) struct FairLock {
     lock: Mutex<()>,
     /// When the holder last changed.
     taken_at: parking_lot::Mutex<Option<Instant>>,
 }
 
-impl Turn {
-    /// Waits for the turn. Returns `None` once it has waited [`TURN_MAX`] without a change of the holder.
+impl FairLock {
+    /// Acquires the lock. Returns `None` after waiting [`FILES_LOCK_TIMEOUT`] without a change of
+    /// holder.
     pub async fn take(&self) -> Option<MutexGuard<'_, ()>> {
         // One future for all rounds keeps the place in the queue.
         let mut lock = pin!(self.lock.lock());
         let mut since = Instant::now();
         loop {
-            if let Ok(guard) = timeout_at(since + TURN_MAX, lock.as_mut()).await {
+            if let Ok(guard) = timeout_at(since + FILES_LOCK_TIMEOUT, lock.as_mut()).await {
                 *self.taken_at.lock() = Some(Instant::now());
                 return Some(guard);
             }
@@ -40,17 +41,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_gives_up_only_when_the_holder_does_not_change() {
-        let turn = Turn::default();
+        let lock = FairLock::default();
         let hold = || async {
-            let guard = turn.take().await;
+            let guard = lock.take().await;
             // The clock is paused.
-            tokio::time::sleep(TURN_MAX / 3).await;
+            tokio::time::sleep(FILES_LOCK_TIMEOUT / 3).await;
             guard.is_some()
         };
         let served = join_all((0..8).map(|_| hold())).await;
         assert_eq!(served, [true; 8]);
 
-        let _hangs = turn.take().await.unwrap();
-        assert!(turn.take().await.is_none());
+        let _hangs = lock.take().await.unwrap();
+        assert!(lock.take().await.is_none());
     }
 }

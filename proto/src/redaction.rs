@@ -1,4 +1,4 @@
-//! How messages are shown that may hold secrets: logs and panics have everything that `Debug` writes.
+//! `Debug` implementations that redact secret data, because `Debug` output ends up in logs.
 
 use std::fmt;
 

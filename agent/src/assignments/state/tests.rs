@@ -1,4 +1,4 @@
-//! Tests of `held.rs`.
+//! Tests of assembling and applying assignment sets.
 
 use super::*;
 use proptest::prelude::*;
@@ -66,7 +66,7 @@ fn complete_set_removes_what_is_absent() {
         5,
         vec![network("net"), task("a", 512), task("b", 512)],
     );
-    let held = apply(&Held::default(), &first, &node()).unwrap();
+    let held = apply(&AssignmentState::default(), &first, &node()).unwrap();
     let next = apply(&held, &set(true, 0, 6, vec![task("b", 640)]), &node()).unwrap();
     let plan = Plan::between(&held, &next);
     assert_eq!(plan.remove, vec![TaskId::from("a")]);
@@ -77,7 +77,7 @@ fn complete_set_removes_what_is_absent() {
 
 #[test]
 fn change_of_another_revision_is_refused() {
-    let held = apply(&Held::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
+    let held = apply(&AssignmentState::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
     assert_eq!(
         apply(&held, &set(false, 6, 7, vec![]), &node()),
         Err(SetError::Gap {
@@ -89,7 +89,7 @@ fn change_of_another_revision_is_refused() {
 
 #[test]
 fn set_of_a_lagging_manager_is_refused() {
-    let held = apply(&Held::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
+    let held = apply(&AssignmentState::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
     assert_eq!(
         apply(&held, &set(true, 0, 4, vec![]), &node()),
         Err(SetError::Stale {
@@ -107,7 +107,7 @@ fn unchanged_networks_keep_their_memory_over_a_complete_set() {
         5,
         vec![network("net"), row("net", "a", "10.0.0.2/24")],
     );
-    let held = apply(&Held::default(), &full, &node()).unwrap();
+    let held = apply(&AssignmentState::default(), &full, &node()).unwrap();
     let next = apply(
         &held,
         &AssignmentSet {
@@ -128,30 +128,30 @@ fn rows_may_come_before_their_network_but_not_without_it() {
         1,
         vec![row("net", "a", "10.0.0.2/24"), network("net")],
     );
-    let held = apply(&Held::default(), &early, &node()).unwrap();
+    let held = apply(&AssignmentState::default(), &early, &node()).unwrap();
     assert_eq!(held.networks["net"].endpoints.len(), 1);
     let alone = set(true, 0, 1, vec![row("net", "a", "10.0.0.2/24")]);
     assert!(matches!(
-        apply(&Held::default(), &alone, &node()),
+        apply(&AssignmentState::default(), &alone, &node()),
         Err(SetError::Invalid(_))
     ));
 }
 
 #[test]
-fn task_of_another_node_and_wild_ids_are_refused() {
+fn task_of_another_node_and_invalid_ids_are_refused() {
     let foreign = Change::Task(Task {
         id: "a".into(),
         node_id: "n2".into(),
         ..Default::default()
     });
     for change in [foreign, task("../x", 512), network("")] {
-        let refused = apply(&Held::default(), &set(true, 0, 1, vec![change]), &node());
+        let refused = apply(&AssignmentState::default(), &set(true, 0, 1, vec![change]), &node());
         assert!(matches!(refused, Err(SetError::Invalid(_))));
     }
 }
 
 #[test]
-fn set_in_pieces_is_whole_only_with_its_last_piece() {
+fn a_split_set_is_complete_only_after_its_last_message() {
     let mut assembler = Assembler::default();
     let piece = |more, change: Change| Assignments {
         r#type: AssignmentsType::Complete as i32,
@@ -178,18 +178,18 @@ fn set_in_pieces_is_whole_only_with_its_last_piece() {
 }
 
 #[test]
-fn what_a_newer_manager_knows_and_this_build_does_not_is_refused() {
+fn a_set_of_a_higher_feature_level_is_refused() {
     let newer = Assignments {
         level: LEVEL + 1,
         ..Assignments::default()
     };
     let refused = Assembler::default().push(newer).unwrap_err();
-    assert_eq!(refused, SetError::Beyond(LEVEL + 1));
+    assert_eq!(refused, SetError::LevelTooHigh(LEVEL + 1));
     assert!(refused.to_string().contains("upgrade swarmd on this node"));
 }
 
 #[test]
-fn what_others_get_too_comes_first() {
+fn shared_changes_come_first() {
     let [first, last] = [network("net"), task("a", 512)].map(|change| AssignmentChange {
         change: Some(change),
     });
@@ -205,7 +205,7 @@ fn what_others_get_too_comes_first() {
     let set = set.unwrap().unwrap();
     assert_eq!(set.changes().unwrap(), [first, last.clone()]);
     let nonsense = Assembler::default().push(message(vec![0xff]));
-    let refused = apply(&Held::default(), &nonsense.unwrap().unwrap(), &node());
+    let refused = apply(&AssignmentState::default(), &nonsense.unwrap().unwrap(), &node());
     assert!(matches!(refused, Err(SetError::Invalid(_))));
 }
 
@@ -234,7 +234,7 @@ fn any_change() -> impl Strategy<Value = Change> {
 }
 
 proptest! {
-    /// Performing the plan on the old tasks gives the new ones.
+    /// Applying the plan to the old tasks yields the new tasks.
     #[test]
     fn plan_leads_from_the_old_set_to_the_new(
         first in prop::collection::vec(any_change(), 0..20),
@@ -246,7 +246,7 @@ proptest! {
             changes.insert(0, network("y"));
             changes
         };
-        let held = apply(&Held::default(), &set(true, 0, 1, both(first)), &node()).unwrap();
+        let held = apply(&AssignmentState::default(), &set(true, 0, 1, both(first)), &node()).unwrap();
         let next = apply(&held, &set(complete, 1, 2, both(second)), &node()).unwrap();
         let plan = Plan::between(&held, &next);
         let mut tasks = held.tasks.clone();

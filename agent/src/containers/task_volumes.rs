@@ -1,4 +1,4 @@
-//! Volumes of tasks: the same as those of persons' containers.
+//! Implements [`TaskVolumes`]: tasks use the same volumes as standalone containers.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,16 +6,16 @@ use std::sync::Arc;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{ContainerPhase, Mount, MountType, Task, TaskState, Volume};
 
-use super::task_view::{phase, told, view_of_task};
+use super::task_view::{phase, event_actions, view_of_task};
 use super::{Containers, ownership, volume_removal};
 use crate::owner::Owner;
 use crate::runtime::RuntimeError;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 use crate::volumes::{TaskVolumes, name};
 
 #[async_trait::async_trait]
 impl TaskVolumes for Containers {
-    async fn take(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String> {
+    async fn acquire(&self, task: &Task, mount: &Mount) -> Result<PathBuf, String> {
         let shared = self.shared();
         let _uses = shared.uses.read().await;
         let is_named = !mount.source.is_empty();
@@ -30,16 +30,16 @@ impl TaskVolumes for Containers {
         };
         let (volume, new) = (shared.volumes.ensure(wanted).await).map_err(|error| error.message)?;
         if new {
-            shared.tell_volume(&volume.name, "create");
+            shared.emit_volume_event(&volume.name, "create");
         }
         if is_named {
             ownership::admit(shared, task, &volume).await?;
         } else if !volume.anonymous {
             let name = &volume.name;
-            return Err(format!("the name of its anonymous volume is taken: {name}"));
+            return Err(format!("cannot create an anonymous volume: a named volume {name} exists"));
         }
         let user = ContainerId::from(&task.id);
-        let taken = shared.volumes.take(&volume.name, &user).await;
+        let taken = shared.volumes.acquire(&volume.name, &user).await;
         taken.map_err(|error| error.message)
     }
 
@@ -52,14 +52,14 @@ impl TaskVolumes for Containers {
         self.shared().images.volumes_of(container).await
     }
 
-    fn saw(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
-        // An agent that starts again knows what runs before it has found the process.
+    fn task_changed(&self, before: Option<&TaskView>, now: Option<&TaskView>) {
+        // After an agent restart, the status is RUNNING before the process has been found.
         let known = |view: &TaskView| match view.status.state() {
             TaskState::Running => Some(ContainerPhase::Running),
             _ => phase(view),
         };
-        let told = told(before.and_then(known), now.and_then(known));
-        if told.is_empty() {
+        let actions = event_actions(before.and_then(known), now.and_then(known));
+        if actions.is_empty() {
             return;
         }
         let view = now.and_then(view_of_task);
@@ -67,14 +67,14 @@ impl TaskVolumes for Containers {
             return;
         };
         let progress = view.container.progress.clone().unwrap_or_default();
-        for action in told {
+        for action in actions {
             let code = [("exitCode", progress.exit_code.to_string())];
             let more = if *action == "die" { &code[..] } else { &[] };
-            self.shared().tell(&view.container, *action, more);
+            self.shared().emit(&view.container, *action, more);
         }
     }
 
-    async fn give_back(&self, task: &Task) {
+    async fn release(&self, task: &Task) {
         let shared = self.shared();
         let id = ContainerId::from(&task.id);
         volume_removal::release(shared, &id).await;

@@ -1,4 +1,4 @@
-//! What people may ask of the tasks of this node.
+//! Cache of the current status of this node's tasks, for API requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,30 +9,30 @@ use swarm_proto::v1::{Task, TaskStatus};
 
 use super::expanded::EnvTemplate;
 
-/// A task as people ask for it.
+/// A snapshot of a task.
 #[derive(Clone, Debug)]
 pub struct TaskView {
-    /// As last assigned, with its hostname, mounts and volume claims expanded.
+    /// The task as last assigned, with its hostname, mounts and volume claims expanded.
     pub task: Arc<Task>,
     /// Its environment, if that has placeholders.
     pub env_template: Option<Arc<EnvTemplate>>,
     /// The newest status.
     pub status: TaskStatus,
-    /// Its container's first process runs.
+    /// Whether its container's main process is running.
     pub running: bool,
 }
 
-/// All tasks of the node as they are now.
+/// The latest snapshot of each task.
 #[derive(Debug, Default)]
-pub(crate) struct Board(Mutex<BTreeMap<TaskId, TaskView>>);
+pub(crate) struct StatusCache(Mutex<BTreeMap<TaskId, TaskView>>);
 
-impl Board {
-    /// Returns how it was.
+impl StatusCache {
+    /// Stores a snapshot and returns the previous one.
     pub fn set(&self, id: &TaskId, view: TaskView) -> Option<TaskView> {
         self.0.lock().insert(id.clone(), view)
     }
 
-    /// Returns how it was.
+    /// Removes a task and returns its last snapshot.
     pub fn remove(&self, id: &TaskId) -> Option<TaskView> {
         self.0.lock().remove(id)
     }

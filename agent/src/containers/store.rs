@@ -1,4 +1,4 @@
-//! Records on disk: a directory for each kind, a file for each record, replaced whole.
+//! Persistent records: one directory per kind and one file per record, replaced atomically.
 
 use std::io;
 use std::marker::PhantomData;
@@ -10,28 +10,28 @@ use swarm_disk::{Disk, Threads, replace};
 
 use super::ContainerError;
 
-/// Before the name of a file that is being written. No record's name begins with it.
+/// Prefix of a temporary file. No record name starts with it.
 const UNFINISHED: char = '~';
 
 /// The records of one kind.
-pub(crate) struct Kept<M> {
+pub(crate) struct RecordStore<M> {
     dir: PathBuf,
     disk: Arc<dyn Disk>,
     threads: Threads,
     kind: PhantomData<fn() -> M>,
 }
 
-impl<M: Message + Default + 'static> Kept<M> {
-    /// Opens the directory and reads all that is in it.
+impl<M: Message + Default + 'static> RecordStore<M> {
+    /// Opens the directory and reads all of its records.
     ///
     /// # Errors
-    /// The system's, or a file that holds something else: with its name.
+    /// Fails on an I/O error or a damaged record, which the error names.
     pub async fn open(
         dir: PathBuf,
         disk: Arc<dyn Disk>,
         threads: Threads,
     ) -> Result<(Self, Vec<M>), ContainerError> {
-        let kept = Self {
+        let store = Self {
             dir: dir.clone(),
             disk: disk.clone(),
             threads,
@@ -56,14 +56,14 @@ impl<M: Message + Default + 'static> Kept<M> {
             }
             Ok::<_, io::Error>(records)
         };
-        let records = kept.run(async move { read() }).await?;
-        Ok((kept, records))
+        let records = store.run(async move { read() }).await?;
+        Ok((store, records))
     }
 
-    /// Returns when the record is durable.
+    /// Writes a record and returns once it is durable.
     ///
     /// # Errors
-    /// The old one is there then, or the new one.
+    /// Fails on an I/O error, which leaves either the old or the new record.
     pub async fn write(&self, name: &str, record: &M) -> Result<(), ContainerError> {
         let (path, aside) = (
             self.dir.join(name),
@@ -79,10 +79,10 @@ impl<M: Message + Default + 'static> Kept<M> {
         .await
     }
 
-    /// Returns when the record is gone for good; one that is not there is fine.
+    /// Removes a record durably. A missing record is not an error.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails on an I/O error.
     pub async fn remove(&self, name: &str) -> Result<(), ContainerError> {
         let (dir, path, disk) = (self.dir.clone(), self.dir.join(name), self.disk.clone());
         self.run(async move {

@@ -1,4 +1,4 @@
-//! What this node hands to a manager that recovers the cluster from its agents.
+//! The inventory that this node hands over for `swarm recover --from-agents`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,15 +15,15 @@ use swarm_proto::v1::{
     Annotations, Config, FileSpec, HeldNetwork, Holdings, ObjectKind, Secret, Task,
 };
 
-use crate::assignments::held::Held;
+use crate::assignments::state::AssignmentState;
 use crate::owner::Owner;
 use crate::runtime::{Container, ContainerState};
-use crate::tasks::board::Board;
+use crate::tasks::status_cache::StatusCache;
 
-/// The assignments with the newest statuses, and the secrets and configs that running containers have.
-pub(crate) fn of(held: &Held, board: &Board, containers: &[Container]) -> Holdings {
+/// Collects the assignments, the latest statuses, and running containers' secrets and configs.
+pub(crate) fn collect(held: &AssignmentState, status_cache: &StatusCache, containers: &[Container]) -> Holdings {
     let tasks = held.tasks.iter().map(|(id, task)| Task {
-        status: board.status(id).or_else(|| task.status.clone()),
+        status: status_cache.status(id).or_else(|| task.status.clone()),
         ..Task::clone(task)
     });
     let networks = held.networks.values().map(|view| HeldNetwork {
@@ -49,7 +49,8 @@ pub(crate) fn of(held: &Held, board: &Board, containers: &[Container]) -> Holdin
     holdings
 }
 
-/// Those whose IDs are not `found` yet. One that is named after the service's stack gets that stack's label.
+/// Adds the task's secrets and configs whose IDs are not in `found`. A file whose name has the
+/// prefix of the service's stack gets that stack's label.
 fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSet<String>) {
     let Some(container) = task.spec.as_ref().and_then(|spec| spec.container.as_ref()) else {
         return;
@@ -101,7 +102,8 @@ fn add_files(holdings: &mut Holdings, task: &Task, pid: i32, found: &mut BTreeSe
     }
 }
 
-/// A file that was mounted into a container. No link leads out of it, and nothing that its program has written is taken.
+/// Reads a secret or config from inside a container. Symlinks cannot escape the container's root,
+/// and only a read-only tmpfs is accepted, so files that the container wrote are never read.
 fn read(pid: i32, path: &str) -> io::Result<Vec<u8>> {
     let root = File::open(format!("/proc/{pid}/root"))?;
     let how = OpenHow::new()
@@ -114,7 +116,7 @@ fn read(pid: i32, path: &str) -> io::Result<Vec<u8>> {
         || mount.filesystem_type() != TMPFS_MAGIC
         || !mount.flags().contains(FsFlags::ST_RDONLY)
     {
-        return Err(io::Error::other("another file is in its place"));
+        return Err(io::Error::other("the path is not a regular file on a read-only tmpfs"));
     }
     let mut data = Vec::new();
     File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?

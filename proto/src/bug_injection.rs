@@ -1,40 +1,41 @@
-//! Known bugs of the field, each of which a simulation can put back to see that it is caught.
+//! Bug injection: known bugs of similar systems, which a simulation can enable to verify that its
+//! invariant checks catch them.
 //!
-//! Only builds with the feature `museum` can, which no default build has: elsewhere [`Bug::is_back`] is always false, and
-//! the compiler leaves the bugs out. A process has at most one, chosen before anything starts. Each stands where a bug of
-//! its kind would: beside the line that keeps it away.
+//! Needs the feature `museum`, which no default build has. Without it, [`Bug::enabled`] is always
+//! false and the compiler removes the buggy code. A process has at most one bug, chosen at startup.
+//! Each injection point is next to the code that prevents that bug.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Instant, SystemTime};
 
-/// Found in every binary that asks for a bug, and in no other.
+/// Marker string that is present only in binaries built with bug injection.
 pub const MARK: &str = "swarm-museum: known bugs can be put back";
 
-/// One bug: what it is, where it is known from, and which invariant catches it.
+/// An injectable bug: its description, its source and the invariant that catches it.
 #[derive(Clone, Copy, Debug)]
-pub struct Exhibit {
-    /// The switch.
+pub struct BugInfo {
+    /// The bug's identifier.
     pub bug: Bug,
     /// Its name on the command line.
     pub name: &'static str,
-    /// What is wrong while it is on.
+    /// The faulty behaviour.
     pub what: &'static str,
-    /// Where it, or its like, is known from.
+    /// Where this bug, or a similar one, was reported.
     pub known_from: &'static str,
-    /// What must be seen to be broken.
+    /// The invariant that must fail.
     pub caught_by: &'static str,
 }
 
-macro_rules! museum {
+macro_rules! bugs {
     ($($bug:ident, $name:literal, $what:literal, $known:literal, $caught:literal;)*) => {
-        /// The switches.
+        /// The injectable bugs.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs)] // see `what` of each in ALL
         pub enum Bug { $($bug,)* }
 
-        /// All exhibits.
-        pub const ALL: &[Exhibit] = &[$(Exhibit {
+        /// Descriptions of all bugs.
+        pub const ALL: &[BugInfo] = &[$(BugInfo {
             bug: Bug::$bug,
             name: $name,
             what: $what,
@@ -44,25 +45,25 @@ macro_rules! museum {
     };
 }
 
-museum! {
+bugs! {
     AckedBeforeSync, "acked-before-sync",
         "entries are acknowledged before they are synced",
         "etcd-io/etcd#14370",
         "no acknowledged write is lost";
     VoteNotSynced, "vote-not-synced",
-        "a vote is answered before it is synced",
+        "a vote is sent before it is synced",
         "datatechnology/cornerstone#65, camunda/camunda#5356",
-        "one leader per term; committed state is one";
+        "one leader per term; replicas agree on committed state";
     AnsweredUntaken, "answered-untaken",
-        "a follower answers an append as taken that it has not taken: commits without a quorum",
+        "a follower acknowledges an append that it has rejected, so entries commit without a quorum",
         "databendlabs/openraft#1802",
-        "no acknowledged write is lost; no manager ends by itself";
+        "no acknowledged write is lost; no manager crashes";
     OldRaftId, "old-raft-id",
-        "a manager that was wiped comes back under the raft ID it had",
+        "a wiped manager rejoins with its old Raft ID",
         "databendlabs/openraft#2002, moby/swarmkit#1815",
-        "one leader per term; no acknowledged write is lost; the cluster is well again in time";
+        "one leader per term; no acknowledged write is lost; the cluster recovers in time";
     OwnReplicaRead, "own-replica-read",
-        "a read is answered from the own replica, whoever leads",
+        "a read is served from the local replica without contacting the leader",
         "etcd-io/etcd#741",
         "reads are linearizable";
     RetriedUnknown, "retried-unknown",
@@ -74,59 +75,59 @@ museum! {
         "the Raft thesis, 4.2.1 (catching up new servers)",
         "a member that becomes a voter has what was committed when it joined";
     CutToCommitted, "cut-to-committed",
-        "at its start a manager forgets entries that it does not know to be committed",
+        "at startup a manager drops entries that it does not know to be committed",
         "databendlabs/openraft#511, lerna-stack/akka-entity-replication#152",
-        "no acknowledged write is lost; no manager ends by itself";
+        "no acknowledged write is lost; no manager crashes";
     SnapshotNotSynced, "snapshot-not-synced",
         "a snapshot is renamed into place before it is synced",
         "etcd-io/etcd#6368",
-        "what a manager has on disk it can start from";
+        "a manager can start from its disk";
     StateGoesBack, "state-goes-back",
-        "a late report of an agent takes a task's state back",
+        "a late report from an agent moves a task's state backwards",
         "moby/swarmkit#1499",
         "the state of a task only rises";
     ReleasedEarly, "released-early",
-        "a task's address is free as soon as the task is to end",
+        "a task's address is released as soon as its shutdown is requested",
         "moby/swarmkit#2407",
         "no address is held twice among live endpoints";
     AllocatedInMemory, "allocated-in-memory",
-        "a new leader's allocator begins without what the old one's has given out",
+        "a new leader's allocator starts without the previous leader's allocations",
         "moby/moby#33402",
         "no address is held twice";
     RestoreForgets, "restore-forgets",
-        "a snapshot is read without taking the virtual addresses in it",
+        "a snapshot is loaded without reserving its virtual addresses",
         "moby/swarmkit#2468",
-        "committed state is one; no address is held twice";
+        "replicas agree on committed state; no address is held twice";
     VersionUnchecked, "version-unchecked",
-        "an update is taken whatever version it was made from",
+        "an update is accepted without checking its version",
         "the lost update; moby/swarmkit's OutOfSequence check",
         "of two updates from one version one is refused";
     WatchRepeats, "watch-repeats",
-        "a watch that is resumed tells the last event again",
+        "a resumed watch repeats the last event",
         "etcd-io/etcd#17247",
-        "a watch tells each event once, in order";
+        "a watch delivers each event once, in order";
     LoopsGoOn, "loops-go-on",
-        "the loops of a leader go on after it, and no term fences them",
+        "a former leader's loops keep running and are not fenced by term",
         "moby/moby#53632",
         "a slot has one task that is meant to run";
     SessionLostEndpoints, "session-lost-endpoints",
         "when a session is lost, its node's endpoints are deleted on the others",
         "moby/moby#53141",
-        "endpoint tables become what the state says";
+        "endpoint tables converge to the state";
     StatusAckedEarly, "status-acked-early",
         "an agent's report is acknowledged before it is committed",
         "moby/swarmkit#930",
-        "what has ended on its node is seen to end";
+        "the managers learn of every task exit";
     LeaseByWallClock, "lease-by-wall-clock",
-        "whether a node is silent is told by the wall clock",
+        "heartbeat timeouts use the wall clock",
         "etcd-io/etcd#12291",
-        "a node that is heard is not down; one that is not heard is";
+        "a node is down if and only if its heartbeats stop";
     RemovedNodeServed, "removed-node-served",
-        "the session of a node that was removed goes on",
+        "a removed node keeps its session",
         "moby/swarmkit#388",
         "a node that was removed has no session";
     SlotTwice, "slot-twice",
-        "a task of a lost node gets a successor without being told to end",
+        "a task on a lost node is replaced without being shut down",
         "moby/swarmkit#2650",
         "a slot has one task that is meant to run";
     PlacedTwice, "placed-twice",
@@ -134,67 +135,67 @@ museum! {
         "moby/moby#31694",
         "a task never moves, and runs on one node only";
     StaleAssignments, "stale-assignments",
-        "an agent takes assignments that are older than what it holds, or do not follow it",
+        "an agent accepts assignments that are stale or leave a gap",
         "kubernetes/kubernetes#59848",
-        "an agent never gives assignments back for older ones";
+        "an agent never replaces assignments with older ones";
     StartForgotten, "start-forgotten",
-        "an agent does not keep that it has started a task",
+        "an agent does not persist that it has started a task",
         "moby/swarmkit#2582",
         "a task is started once";
     AgentNotSynced, "agent-not-synced",
-        "an agent goes on before what it holds is synced",
+        "an agent proceeds before its local store is synced",
         "etcd-io/etcd#14370, at the agent",
-        "an agent never gives assignments back for older ones; a task is started once";
+        "an agent never replaces assignments with older ones; a task is started once";
     NetworkKept, "network-kept",
         "an agent keeps a network after its last task",
         "moby/moby#39225",
         "no node holds a network without a task on it";
 }
 
-/// 0: none; otherwise the place of the bug in [`ALL`], from 1.
-static PUT_BACK: AtomicUsize = AtomicUsize::new(0);
+/// The enabled bug's index in [`ALL`] plus one; 0 = none.
+static ENABLED: AtomicUsize = AtomicUsize::new(0);
 
-/// Puts a bug back, for as long as this process lives. Before anything starts.
-pub fn put_back(bug: Bug) {
-    PUT_BACK.store(bug as usize + 1, Ordering::Relaxed);
+/// Enables a bug for the life of this process. Call it before anything starts.
+pub fn enable(bug: Bug) {
+    ENABLED.store(bug as usize + 1, Ordering::Relaxed);
 }
 
-/// Where `swarmd` with the museum finds the name of the bug that it has.
+/// Environment variable that names the bug to enable in a `swarmd` built with `museum`.
 pub const VARIABLE: &str = "SWARM_MUSEUM";
 
-/// Puts the bug of this name back.
+/// Enables the bug with this name.
 ///
 /// # Errors
-/// There is none of this name; a sentence with those that there are.
-pub fn put_back_named(name: &str) -> Result<(), String> {
-    let exhibit = by_name(name).ok_or_else(|| {
-        let names: Vec<&str> = ALL.iter().map(|exhibit| exhibit.name).collect();
-        format!("no bug {name}; there are: {}", names.join(", "))
+/// Fails if the name is unknown. The message lists the valid names.
+pub fn enable_by_name(name: &str) -> Result<(), String> {
+    let info = by_name(name).ok_or_else(|| {
+        let names: Vec<&str> = ALL.iter().map(|info| info.name).collect();
+        format!("unknown bug {name}; valid names: {}", names.join(", "))
     })?;
-    put_back(exhibit.bug);
+    enable(info.bug);
     Ok(())
 }
 
 impl Bug {
-    /// Whether this bug is put back.
+    /// Whether this bug is enabled.
     #[cfg(feature = "museum")]
     #[must_use]
-    pub fn is_back(self) -> bool {
+    pub fn enabled(self) -> bool {
         // Keeps the mark in the binary.
         std::hint::black_box(MARK);
-        PUT_BACK.load(Ordering::Relaxed) == self as usize + 1
+        ENABLED.load(Ordering::Relaxed) == self as usize + 1
     }
 
-    /// Never, in this build.
+    /// Always false: this build has no bug injection.
     #[cfg(not(feature = "museum"))]
     #[inline(always)]
     #[must_use]
-    pub const fn is_back(self) -> bool {
+    pub const fn enabled(self) -> bool {
         false
     }
 }
 
-/// What a monotonic clock would say that is set back and forth with the wall clock.
+/// Returns an `Instant` that jumps with the wall clock, for [`Bug::LeaseByWallClock`].
 #[must_use]
 pub fn by_wall_clock() -> Instant {
     static BEGAN: OnceLock<(Instant, SystemTime)> = OnceLock::new();
@@ -205,10 +206,10 @@ pub fn by_wall_clock() -> Instant {
     }
 }
 
-/// The exhibit of this name.
+/// Looks up a bug by name.
 #[must_use]
-pub fn by_name(name: &str) -> Option<&'static Exhibit> {
-    ALL.iter().find(|exhibit| exhibit.name == name)
+pub fn by_name(name: &str) -> Option<&'static BugInfo> {
+    ALL.iter().find(|info| info.name == name)
 }
 
 #[cfg(test)]
@@ -217,25 +218,25 @@ mod tests {
 
     #[cfg(feature = "museum")]
     #[test]
-    fn one_bug_at_a_time_under_a_name_of_its_own() {
+    fn bugs_have_unique_names_and_only_one_is_enabled() {
         assert!(ALL.len() >= 18);
-        for exhibit in ALL {
+        for info in ALL {
             assert_eq!(
-                by_name(exhibit.name).map(|found| found.bug),
-                Some(exhibit.bug)
+                by_name(info.name).map(|found| found.bug),
+                Some(info.bug)
             );
-            put_back(exhibit.bug);
-            assert_eq!(ALL.iter().filter(|other| other.bug.is_back()).count(), 1);
+            enable(info.bug);
+            assert_eq!(ALL.iter().filter(|other| other.bug.enabled()).count(), 1);
         }
     }
 
     #[test]
-    fn the_catalogue_has_every_exhibit_as_it_is() {
+    fn the_documentation_lists_every_bug() {
         let catalogue = include_str!("../../docs/museum.md");
-        for exhibit in ALL {
+        for info in ALL {
             let row = format!(
                 "| `{}` | {} | {} | {} |",
-                exhibit.name, exhibit.what, exhibit.known_from, exhibit.caught_by
+                info.name, info.what, info.known_from, info.caught_by
             );
             assert!(catalogue.contains(&row), "not in docs/museum.md: {row}");
         }

@@ -1,4 +1,4 @@
-//! When jobs are due. Pure: the caller has the clock.
+//! Cron schedules of jobs. Pure: the caller supplies the time.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use jiff::{Timestamp, Zoned};
 
 use crate::v1::JobSchedule;
 
-/// A schedule that was understood.
+/// A parsed cron schedule with its time zone.
 #[derive(Debug)]
-pub struct Timer {
+pub struct CronSchedule {
     cron: Cron,
     zone: TimeZone,
 }
 
-impl Timer {
-    /// Reads it.
+impl CronSchedule {
+    /// Parses a schedule.
     ///
     /// # Errors
-    /// One sentence that says what is wrong, with an example.
+    /// Fails if the cron expression or time zone is invalid. The message includes an example.
     pub fn parse(schedule: &JobSchedule) -> Result<Self, String> {
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
@@ -41,14 +41,14 @@ impl Timer {
         Ok(Self { cron, zone })
     }
 
-    /// The first time after `at`, both since 1970. `None`: never again.
+    /// Returns the first occurrence after `at`, if any. Times are durations since the Unix epoch.
     #[must_use]
     pub fn after(&self, at: Duration) -> Option<Duration> {
         let found = self.cron.find_next_occurrence(&self.zoned(at)?, false);
         since_epoch(&found.ok()?)
     }
 
-    /// The last time until `at`.
+    /// Returns the last occurrence at or before `at`.
     #[must_use]
     pub fn last_until(&self, at: Duration) -> Option<Duration> {
         let found = self.cron.find_previous_occurrence(&self.zoned(at)?, true);
@@ -70,8 +70,8 @@ fn since_epoch(at: &Zoned) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn timer(cron: &str, time_zone: &str) -> Result<Timer, String> {
-        Timer::parse(&JobSchedule {
+    fn timer(cron: &str, time_zone: &str) -> Result<CronSchedule, String> {
+        CronSchedule::parse(&JobSchedule {
             cron: cron.to_owned(),
             time_zone: time_zone.to_owned(),
             ..JobSchedule::default()
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_zone() {
+    fn occurrences_follow_the_time_zone() {
         let hourly = timer("0 * * * *", "").unwrap();
         let (before, due) = (
             at("2026-03-01T10:30:00+00[UTC]"),
@@ -93,13 +93,13 @@ mod tests {
         assert_eq!(hourly.after(due), Some(due + Duration::from_secs(3600)));
         assert_eq!(hourly.last_until(due), Some(due));
         let nightly = timer("30 2 * * *", "Europe/Berlin").unwrap();
-        // There is no half past two in this night: it runs, and once.
+        // 02:30 does not exist on this night (DST starts); the job still runs, once.
         let evening = at("2026-03-28T20:00:00+01[Europe/Berlin]");
         let first = nightly.after(evening).unwrap();
         let second = nightly.after(first).unwrap();
         assert!(first < at("2026-03-29T12:00:00+02[Europe/Berlin]"));
         assert_eq!(second, at("2026-03-30T02:30:00+02[Europe/Berlin]"));
-        // There are two in this one: it runs once.
+        // 02:30 occurs twice on this night (DST ends); the job runs once.
         let first = nightly
             .after(at("2026-10-24T20:00:00+02[Europe/Berlin]"))
             .unwrap();
@@ -108,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_is_refused_with_an_example() {
+    fn an_invalid_schedule_is_refused_with_an_example() {
         for cron in ["", "x", "* * * *", "61 * * * *", "* * * * * *"] {
-            let said = timer(cron, "").unwrap_err();
-            assert!(said.contains("*/5 * * * *"), "{cron}: {said}");
+            let error = timer(cron, "").unwrap_err();
+            assert!(error.contains("*/5 * * * *"), "{cron}: {error}");
         }
-        let said = timer("@daily", "Mars/Olympus").unwrap_err();
-        assert!(said.contains("Europe/Berlin"), "{said}");
+        let error = timer("@daily", "Mars/Olympus").unwrap_err();
+        assert!(error.contains("Europe/Berlin"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Whom the programs of a container have called: connections that they have opened, as the kernel lists them.
+//! Lists a container's outbound TCP connections from `/proc/PID/net`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 const ESTABLISHED: &str = "01";
 const LISTENING: &str = "0A";
 
-/// By where they lead, for the network of this process. Blocking; empty if the process is gone.
+/// Counts the outbound connections in the process's network namespace, by destination. Blocks.
+/// Returns an empty map if the process has exited.
 #[must_use]
 pub fn of_process(pid: i32) -> BTreeMap<SocketAddr, u32> {
     let read =
@@ -14,7 +15,7 @@ pub fn of_process(pid: i32) -> BTreeMap<SocketAddr, u32> {
     opened(&[read("tcp"), read("tcp6")])
 }
 
-/// A connection whose own port is one that a program listens at was opened by the other side.
+/// Counts outbound connections. A connection whose local port has a listener is inbound.
 fn opened(tables: &[String]) -> BTreeMap<SocketAddr, u32> {
     let sockets = tables.iter().flat_map(|table| table.lines().skip(1));
     let sockets: Vec<(SocketAddr, SocketAddr, &str)> = sockets.filter_map(socket).collect();
@@ -29,7 +30,7 @@ fn opened(tables: &[String]) -> BTreeMap<SocketAddr, u32> {
     opened
 }
 
-/// "0: 0100007F:0050 0200000A:C350 01 …": own address, the other one, state.
+/// Parses local address, remote address and state from "0: 0100007F:0050 0200000A:C350 01 …".
 fn socket(line: &str) -> Option<(SocketAddr, SocketAddr, &str)> {
     let mut words = line.split_whitespace().skip(1);
     Some((
@@ -39,7 +40,7 @@ fn socket(line: &str) -> Option<(SocketAddr, SocketAddr, &str)> {
     ))
 }
 
-/// Each word of four bytes is as the processor has it.
+/// Parses a hex address and port. Each 32-bit word of the address is in native byte order.
 fn address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let words: Option<Vec<u32>> = (0..address.len() / 8)
@@ -59,9 +60,9 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn only_what_was_opened_here_counts() {
+    fn only_outbound_connections_are_counted() {
         let title = "  sl  local_address rem_address   st\n";
-        // Listens at 80, was called there; has called 10.0.1.2:5432 twice, once as an IPv6 program.
+        // One inbound connection to port 80, and two outbound to 10.0.1.2:5432 (one IPv4-mapped).
         let v4 = "0: 00000000:0050 00000000:0000 0A\n1: 0300000A:0050 0400000A:C350 01\n2: 0300000A:D000 0201000A:1538 01\n3: 0300000A:D002 0100007F:1538 01\n";
         let v6 =
             "0: 0000000000000000FFFF00000300000A:D001 0000000000000000FFFF00000201000A:1538 01\n";

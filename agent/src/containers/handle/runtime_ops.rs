@@ -1,4 +1,4 @@
-//! What is done with a container's processes, output and files.
+//! Operations on a container's processes, logs and files: exec, attach, stats, top, cp and export.
 
 use std::sync::Arc;
 
@@ -14,18 +14,18 @@ use crate::runtime::personal::{
 };
 use crate::runtime::{ExecSession, LogOptions, LogStream, RuntimeError};
 
-/// An error with the container as the person has named it.
-fn as_asked(view: &ContainerView, reference: &str, error: RuntimeError) -> ContainerError {
+/// Converts a runtime error, replacing the container's ID with the reference that the client used.
+fn error_with_reference(view: &ContainerView, reference: &str, error: RuntimeError) -> ContainerError {
     let ContainerError { kind, message } = runtime_error(error);
     let message = message.replace(&view.docker_id, reference);
     ContainerError { kind, message }
 }
 
 impl Containers {
-    /// Makes a process ready to be started; returns its ID.
+    /// Creates an exec instance and returns its ID.
     ///
     /// # Errors
-    /// The container does not run, or is paused.
+    /// Fails if the container is not running or is paused.
     pub async fn exec_create(&self, reference: &str, exec: NewExec) -> Result<String> {
         let view = self.running(reference, "exec")?;
         let command = exec.config.command.join(" ");
@@ -38,15 +38,16 @@ impl Containers {
             .add(view.owner.clone(), view.docker_id.clone(), exec);
         let more = [("execID", id.clone())];
         self.0
-            .tell(&view.container, format!("exec_create: {command}"), &more);
+            .emit(&view.container, format!("exec_create: {command}"), &more);
         Ok(id)
     }
 
-    /// Starts it, with a terminal of this size (rows, columns) if it has one. It goes on when the session is dropped.
-    /// `detached`: nobody will see its output.
+    /// Starts an exec instance. The process keeps running if the session is dropped.
+    ///
+    /// `size` is the terminal size (rows, columns). `detached` means that no client reads output.
     ///
     /// # Errors
-    /// It was started before, or its container does not run.
+    /// Fails if the instance was already started or its container is not running.
     pub async fn exec_start(
         &self,
         id: &str,
@@ -67,40 +68,40 @@ impl Containers {
                 return Err(runtime_error(error));
             }
         };
-        self.0.tell(&view.container, action, &more);
+        self.0.emit(&view.container, action, &more);
         let (shared, exec_id) = (self.0.clone(), id.to_owned());
-        Ok(self.0.execs.carry(id, session, move |code| {
+        Ok(self.0.execs.proxy(id, session, move |code| {
             let more = [("execID", exec_id), ("exitCode", code.to_string())];
-            shared.tell(&view.container, "exec_die", &more);
+            shared.emit(&view.container, "exec_die", &more);
         }))
     }
 
-    /// Changes the size of its terminal.
+    /// Resizes the terminal of an exec instance.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the process is not running.
     pub async fn exec_resize(&self, id: &str, rows: u16, columns: u16) -> Result<()> {
         self.0.execs.resize(id, rows, columns).await
     }
 
-    /// What is known of it.
+    /// Returns the state of an exec instance.
     ///
     /// # Errors
-    /// "No such exec instance: x"
+    /// Fails if the instance does not exist.
     pub fn exec_inspect(&self, id: &str) -> Result<ExecView> {
         self.0.execs.get(id).map(|exec| exec.view)
     }
 
-    /// IDs of a container's processes of this kind that are not over.
+    /// Returns the IDs of a container's exec instances that have not ended.
     #[must_use]
     pub fn exec_ids(&self, container: &ContainerView) -> Vec<String> {
         self.0.execs.of(&container.docker_id)
     }
 
-    /// Its output.
+    /// Streams a container's logs.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub async fn logs(&self, reference: &str, options: LogOptions) -> Result<LogStream> {
         let owner = self.find(reference)?.owner;
         self.0
@@ -110,10 +111,11 @@ impl Containers {
             .map_err(runtime_error)
     }
 
-    /// Joins the streams of its first process, with its input if `stdin`. Before the start it waits for that, and misses nothing.
+    /// Attaches to the output of a container's main process, and to its input if `stdin` is set.
+    /// If the container has not started, the session waits for the start and misses no output.
     ///
     /// # Errors
-    /// It is paused or restarting.
+    /// Fails if the container is paused or restarting.
     pub async fn attach(&self, reference: &str, stdin: bool) -> Result<ExecSession> {
         let view = self.find(reference)?;
         match view.phase() {
@@ -136,27 +138,27 @@ impl Containers {
             .attach(&view.owner, stdin)
             .await
             .map_err(runtime_error)?;
-        self.0.tell(&view.container, "attach", &[]);
+        self.0.emit(&view.container, "attach", &[]);
         Ok(session)
     }
 
-    /// Tells its terminal its size.
+    /// Resizes a container's terminal.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if the container is not running.
     pub async fn resize(&self, reference: &str, rows: u16, columns: u16) -> Result<()> {
         let view = self.running(reference, "resize")?;
         let resized = self.0.runtime.resize(&view.owner, rows, columns).await;
         resized.map_err(runtime_error)?;
         let more = [("height", rows.to_string()), ("width", columns.to_string())];
-        self.0.tell(&view.container, "resize", &more);
+        self.0.emit(&view.container, "resize", &more);
         Ok(())
     }
 
-    /// What it uses now; `None` while it does not run.
+    /// Returns a container's resource usage, or `None` if it is not running.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub async fn stats(&self, reference: &str) -> Result<Option<ContainerStats>> {
         let view = self.find(reference)?;
         if !view.is_running() {
@@ -164,21 +166,21 @@ impl Containers {
         }
         match self.0.runtime.stats(&view.owner).await {
             Ok(stats) => Ok(Some(stats)),
-            // It has ended just now.
+            // The container has just exited.
             Err(RuntimeError::Conflict(_) | RuntimeError::NotFound(_)) => Ok(None),
             Err(error) => Err(runtime_error(error)),
         }
     }
 
-    /// The same, for one who has the container already.
+    /// Like [`Self::stats`], for a container that the caller has already looked up.
     pub(crate) async fn stats_of(&self, owner: &Owner) -> Result<ContainerStats> {
         self.0.runtime.stats(owner).await.map_err(runtime_error)
     }
 
-    /// Its processes, as `ps` shows them with these arguments.
+    /// Lists a container's processes by running `ps` with these arguments.
     ///
     /// # Errors
-    /// It does not run, or `ps` does not understand.
+    /// Fails if the container is not running or `ps` rejects the arguments.
     pub async fn top(&self, reference: &str, arguments: &[String]) -> Result<ProcessTable> {
         let view = self.running(reference, "top")?;
         let table = self
@@ -187,42 +189,42 @@ impl Containers {
             .top(&view.owner, arguments)
             .await
             .map_err(runtime_error)?;
-        self.0.tell(&view.container, "top", &[]);
+        self.0.emit(&view.container, "top", &[]);
         Ok(table)
     }
 
-    /// What it has changed in its file system.
+    /// Lists the changes to a container's file system, for `docker diff`.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub async fn changes(&self, reference: &str) -> Result<Vec<Change>> {
         let owner = self.find(reference)?.owner;
         self.0.runtime.changes(&owner).await.map_err(runtime_error)
     }
 
-    /// Bytes of what it has changed in its file system, and of that file system as a whole.
+    /// Returns the sizes in bytes of a container's writable layer and of its whole file system.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub async fn sizes(&self, reference: &str) -> Result<(u64, u64)> {
         let owner = self.find(reference)?.owner;
         self.0.runtime.sizes(&owner).await.map_err(runtime_error)
     }
 
-    /// What is at a path in it.
+    /// Returns the metadata of a path in a container.
     ///
     /// # Errors
-    /// There is no such container, or nothing there.
+    /// Fails if the container or the path does not exist.
     pub async fn stat(&self, reference: &str, path: &str) -> Result<PathStat> {
         let view = self.find(reference)?;
         let found = self.0.runtime.stat(&view.owner, path).await;
-        found.map_err(|error| as_asked(&view, reference, error))
+        found.map_err(|error| error_with_reference(&view, reference, error))
     }
 
-    /// The file or directory at a path in it, as a tar archive.
+    /// Streams a file or directory of a container as a tar archive.
     ///
     /// # Errors
-    /// As [`Self::stat`].
+    /// Fails like [`Self::stat`].
     pub async fn read_archive(
         &self,
         reference: &str,
@@ -230,15 +232,15 @@ impl Containers {
     ) -> Result<(PathStat, ByteStream)> {
         let view = self.find(reference)?;
         let archive = self.0.runtime.read_archive(&view.owner, path).await;
-        let archive = archive.map_err(|error| as_asked(&view, reference, error))?;
-        self.0.tell(&view.container, "archive-path", &[]);
+        let archive = archive.map_err(|error| error_with_reference(&view, reference, error))?;
+        self.0.emit(&view.container, "archive-path", &[]);
         Ok(archive)
     }
 
-    /// Unpacks a tar archive into the directory at a path in it.
+    /// Unpacks a tar archive into a directory of a container.
     ///
     /// # Errors
-    /// As [`Self::stat`], or it cannot be written there.
+    /// Fails like [`Self::stat`], or if the directory is not writable.
     pub async fn write_archive(
         &self,
         reference: &str,
@@ -252,15 +254,15 @@ impl Containers {
             .runtime
             .write_archive(&view.owner, path, options, archive)
             .await;
-        written.map_err(|error| as_asked(&view, reference, error))?;
-        self.0.tell(&view.container, "extract-to-dir", &[]);
+        written.map_err(|error| error_with_reference(&view, reference, error))?;
+        self.0.emit(&view.container, "extract-to-dir", &[]);
         Ok(())
     }
 
-    /// Its whole file system, as a tar archive.
+    /// Streams a container's whole file system as a tar archive.
     ///
     /// # Errors
-    /// There is no such container.
+    /// Fails if the container does not exist.
     pub async fn export(&self, reference: &str) -> Result<ByteStream> {
         let view = self.find(reference)?;
         let archive = self
@@ -269,11 +271,11 @@ impl Containers {
             .export(&view.owner)
             .await
             .map_err(runtime_error)?;
-        self.0.tell(&view.container, "export", &[]);
+        self.0.emit(&view.container, "export", &[]);
         Ok(archive)
     }
 
-    /// The images of this node. Whoever changes one tells of it with [`Self::tell`].
+    /// Returns the image service. A caller that changes an image must call [`Self::emit`].
     #[must_use]
     pub fn images(&self) -> &Arc<dyn Images> {
         &self.0.images

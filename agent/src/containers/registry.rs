@@ -1,4 +1,4 @@
-//! Which containers there are, and what they are called.
+//! In-memory registry of this node's containers and their names.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,34 +10,34 @@ use swarm_proto::names::is_container_name;
 use swarm_proto::v1::Container;
 use tokio::sync::{mpsc, watch};
 
-use super::asked::Asked;
+use super::pending_request::PendingRequest;
 use super::task_view::view_of_task;
 use super::{ContainerError, ContainerView};
 use crate::owner::Owner;
-use crate::tasks::board::TaskView;
+use crate::tasks::status_cache::TaskView;
 
-/// Tells the tasks of this node.
+/// A callback that returns this node's tasks.
 pub(crate) type TaskSource = Arc<dyn Fn() -> Vec<TaskView> + Send + Sync>;
 
-/// A container as its loop shows it: what is on disk.
+/// A container's state as published by its loop, after it was persisted.
 #[derive(Clone, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct Snapshot {
     pub container: Arc<Container>,
-    /// How often it has ended since this process looks.
+    /// Number of exits observed by this swarmd process.
     pub ends: u64,
     pub gone: bool,
 }
 
-/// The way to a container's loop.
+/// The channels to and from a container's loop.
 #[derive(Clone)]
 pub(crate) struct Entry {
-    pub requests: mpsc::Sender<Asked>,
-    pub shown: watch::Receiver<Shown>,
+    pub requests: mpsc::Sender<PendingRequest>,
+    pub snapshot: watch::Receiver<Snapshot>,
 }
 
 /// All containers of this node.
 #[derive(Default)]
-pub(crate) struct Roster {
+pub(crate) struct Registry {
     inner: Mutex<Inner>,
     tasks: Mutex<Option<TaskSource>>,
 }
@@ -45,12 +45,12 @@ pub(crate) struct Roster {
 #[derive(Default)]
 struct Inner {
     entries: BTreeMap<ContainerId, Entry>,
-    /// Also of those that are being made or renamed.
+    /// Includes names reserved for a creation or rename in progress.
     names: BTreeMap<String, ContainerId>,
 }
 
-impl Roster {
-    /// Keeps a name for a container, so that no other gets it. Empty: one is made up. Returns it.
+impl Registry {
+    /// Reserves a name for a container and returns it. Generates a name if `name` is empty.
     pub fn reserve(&self, name: &str, id: &ContainerId) -> Result<String, ContainerError> {
         let mut inner = self.inner.lock();
         let name = match name.strip_prefix('/').unwrap_or(name) {
@@ -77,7 +77,7 @@ impl Roster {
         Ok(name)
     }
 
-    /// The container has this name no more.
+    /// Releases a name.
     pub fn free(&self, name: &str) {
         self.inner.lock().names.remove(name);
     }
@@ -86,7 +86,7 @@ impl Roster {
         self.inner.lock().entries.insert(id, entry);
     }
 
-    /// It is gone, with its names.
+    /// Unregisters a container and releases its names.
     pub fn remove(&self, id: &ContainerId) {
         let mut inner = self.inner.lock();
         inner.entries.remove(id);
@@ -97,34 +97,34 @@ impl Roster {
         self.inner.lock().entries.get(id).cloned()
     }
 
-    /// Persons' own.
-    pub fn own(&self) -> Vec<Arc<Container>> {
+    /// Returns the standalone containers.
+    pub fn standalone(&self) -> Vec<Arc<Container>> {
         let inner = self.inner.lock();
-        let shown = inner
+        let snapshot = inner
             .entries
             .values()
-            .map(|entry| entry.shown.borrow().container.clone());
-        shown.collect()
+            .map(|entry| entry.snapshot.borrow().container.clone());
+        snapshot.collect()
     }
 
     pub fn show_tasks(&self, tasks: TaskSource) {
         *self.tasks.lock() = Some(tasks);
     }
 
-    /// Returns the tasks of this node, including those without a container. Empty while the agent does not run.
+    /// Returns this node's tasks, including those without a container. Empty without an agent.
     pub fn tasks(&self) -> Vec<TaskView> {
         let tasks = self.tasks.lock().clone();
         tasks.map_or_else(Vec::new, |tasks| tasks())
     }
 
-    /// Everybody's.
+    /// Returns all containers, both standalone and of tasks.
     pub fn all(&self) -> Vec<ContainerView> {
         let tasks = self.tasks();
         let tasks = tasks.iter().filter_map(view_of_task);
-        self.own().into_iter().map(view).chain(tasks).collect()
+        self.standalone().into_iter().map(view).chain(tasks).collect()
     }
 
-    /// The one that a person means.
+    /// Finds a container by name, ID or a unique prefix of its `docker_id`.
     pub fn find(&self, reference: &str) -> Result<ContainerView, ContainerError> {
         let missing = || ContainerError::not_found(format!("No such container: {reference}"));
         let wanted = reference.strip_prefix('/').unwrap_or(reference);
@@ -135,7 +135,7 @@ impl Roster {
         let exactly = |view: &&ContainerView| {
             view.docker_id == wanted || view.container.name == wanted || view.container.id == wanted
         };
-        // A whole ID goes before a name that looks like one.
+        // A full ID takes precedence over a name that looks like one.
         let exact = all.iter().filter(exactly);
         if let Some(found) = exact.max_by_key(|view| view.docker_id == wanted) {
             return Ok(found.clone());
@@ -153,7 +153,7 @@ impl Roster {
     }
 }
 
-/// A person's own container.
+/// Builds the view of a standalone container.
 pub(crate) fn view(container: Arc<Container>) -> ContainerView {
     ContainerView {
         owner: Owner::Container(ContainerId::from(&container.id)),
@@ -168,48 +168,48 @@ pub(crate) fn view(container: Arc<Container>) -> ContainerView {
 mod tests {
     use super::*;
 
-    fn add(roster: &Roster, id: &str, name: &str) -> ContainerId {
+    fn add(registry: &Registry, id: &str, name: &str) -> ContainerId {
         let id = ContainerId::from(id);
         let container = Container {
             id: id.to_string(),
-            name: roster.reserve(name, &id).unwrap(),
+            name: registry.reserve(name, &id).unwrap(),
             ..Container::default()
         };
-        let shown = Shown {
+        let snapshot = Snapshot {
             container: Arc::new(container),
             ends: 0,
             gone: false,
         };
         let (requests, _) = mpsc::channel(1);
-        let (_, shown) = watch::channel(shown);
-        roster.add(id.clone(), Entry { requests, shown });
+        let (_, snapshot) = watch::channel(snapshot);
+        registry.add(id.clone(), Entry { requests, snapshot });
         id
     }
 
     #[test]
     fn a_container_is_found_by_name_id_and_the_first_digits_of_it() {
-        let roster = Roster::default();
-        let one = add(&roster, "one", "web");
-        add(&roster, "two", "");
+        let registry = Registry::default();
+        let one = add(&registry, "one", "web");
+        add(&registry, "two", "");
         let docker = docker_id(&one);
         for reference in ["web", "/web", "one", &docker, &docker[..12]] {
             assert_eq!(
-                roster.find(reference).unwrap().docker_id,
+                registry.find(reference).unwrap().docker_id,
                 docker,
                 "{reference}"
             );
         }
         for reference in ["", "/", "we", "xyz"] {
-            let error = roster.find(reference).unwrap_err().to_string();
+            let error = registry.find(reference).unwrap_err().to_string();
             assert_eq!(error, format!("No such container: {reference}"));
         }
     }
 
     #[test]
-    fn a_name_has_one_holder_until_that_is_gone() {
-        let roster = Roster::default();
-        let one = add(&roster, "one", "web");
-        let error = roster
+    fn a_name_is_reserved_until_its_container_is_removed() {
+        let registry = Registry::default();
+        let one = add(&registry, "one", "web");
+        let error = registry
             .reserve("/web", &"two".into())
             .unwrap_err()
             .to_string();
@@ -220,12 +220,12 @@ mod tests {
             )),
             "{error}"
         );
-        roster.remove(&one);
-        assert_eq!(roster.reserve("web", &"two".into()).unwrap(), "web");
+        registry.remove(&one);
+        assert_eq!(registry.reserve("web", &"two".into()).unwrap(), "web");
     }
 
     #[test]
-    fn names_are_dockers() {
+    fn container_names_follow_dockers_rules() {
         for good in ["ab", "0.x", "web_1-a"] {
             assert!(is_container_name(good), "{good}");
         }

@@ -1,13 +1,11 @@
-//! What the node must hold, and what follows from a change of it.
+//! The node's current assignments, and how an assignment set from a manager changes them.
 //!
-//! Pure: from the held set and a new one (or a change to it) to the next held
-//! set and the list of tasks to start, change and remove. Touches neither
-//! disk nor kernel; [`crate::tasks::supervisor`] performs what is decided here.
+//! Pure: computes the next state and the tasks to start, update and remove. Touches neither disk
+//! nor kernel; [`crate::tasks::supervisor`] carries out the result.
 //!
-//! A complete set replaces everything: whatever is absent is stopped and
-//! removed. A change applies to exactly the revision that is held; a set from
-//! a manager that lags behind what the node already holds is refused, so that
-//! an old view never stops a newer task.
+//! A complete set replaces everything: tasks absent from it are stopped and removed. An
+//! incremental set applies only to the exact current revision. A set older than the current
+//! revision is rejected, so that a lagging manager never stops a newer task.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,61 +14,61 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
 use swarm_proto::level::LEVEL;
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{AssignmentChange, Assignments, AssignmentsType, Task};
 use swarm_proto::{ChangesError, NetworkId, NodeId, ServiceId, TaskId};
 
 use crate::network::NetworkView;
 
-/// No set is larger than this many encoded bytes, whatever a manager sends.
+/// Maximum encoded size of an assignment set, in bytes.
 pub const SET_MAX: usize = 512 << 20;
-/// No identifier is longer: they become keys, file names and links.
+/// Maximum length of an ID. IDs are used in store keys, file names and link names.
 const ID_MAX: usize = 64;
 
 /// Encoded bytes of the largest message with assignments that this process has received.
 #[cfg(feature = "testing")]
 pub static LARGEST_MESSAGE: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
 
-/// Everything the managers want this node to hold.
+/// Everything that the managers have assigned to this node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Held {
-    /// Store index it stands for; 0 = never assigned anything.
+pub struct AssignmentState {
+    /// Store index of these assignments; 0 if nothing was ever assigned.
     pub revision: u64,
     /// The node's tasks.
     pub tasks: OrdMap<TaskId, Arc<Task>>,
-    /// The networks they are on, with their tables.
+    /// The tasks' networks, with their endpoint and service tables.
     pub networks: OrdMap<NetworkId, Arc<NetworkView>>,
 }
 
-/// Why a set was not taken. The session ends and asks for a complete one.
+/// The reason for rejecting a set. The session ends, and the next one gets a complete set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetError {
-    /// The change starts from a revision that is not held.
-    #[error("change of assignments applies to revision {applies_to}, this node holds {held}")]
+    /// The incremental set does not start from the node's revision.
+    #[error("incremental assignments start at revision {applies_to}, but this node is at {held}")]
     Gap {
-        /// What the node holds.
+        /// The node's revision.
         held: u64,
-        /// What the change starts from.
+        /// The revision that the set starts from.
         applies_to: u64,
     },
-    /// The manager is behind what the node already holds.
-    #[error("manager offers assignments of revision {offered}, this node already holds {held}")]
+    /// The set is older than the node's revision.
+    #[error("the manager sent stale assignments of revision {offered}; this node is already at {held}")]
     Stale {
-        /// What the node holds.
+        /// The node's revision.
         held: u64,
-        /// What it was offered.
+        /// The set's revision.
         offered: u64,
     },
-    /// It makes no sense.
+    /// The set is malformed.
     #[error("invalid assignments: {0}")]
     Invalid(String),
-    /// A newer manager wants what this build does not know.
+    /// The set needs a higher feature level than this build has.
     #[error(
         "these assignments need feature level {0}, and this build has {LEVEL}: upgrade swarmd on this node"
     )]
-    Beyond(u32),
-    /// Larger than any set may be.
+    LevelTooHigh(u32),
+    /// The set exceeds [`SET_MAX`].
     #[error("assignments are larger than {SET_MAX} bytes")]
     TooLarge,
 }
@@ -84,25 +82,25 @@ impl From<ChangesError> for SetError {
     }
 }
 
-/// A whole set or change, all its messages put together.
+/// A complete or incremental set, assembled from all of its messages.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AssignmentSet {
-    /// Replaces everything that is held.
+    /// Whether the set replaces all current assignments.
     pub complete: bool,
-    /// Revision that a change starts from.
+    /// Revision that an incremental set starts from.
     pub applies_to: u64,
-    /// Revision that is held afterwards.
+    /// Revision after applying the set.
     pub results_in: u64,
-    /// In the order in which they were sent. What many nodes get is still encoded: tables of thousands of rows are
-    /// decoded by whoever takes them in, and hold up no heartbeat.
+    /// The messages, in order. Parts shared between nodes are still encoded: the worker decodes
+    /// them, so that tables with thousands of rows do not delay heartbeats.
     pub messages: Vec<Assignments>,
 }
 
 impl AssignmentSet {
-    /// All changes, in order.
+    /// Decodes all changes, in order.
     ///
     /// # Errors
-    /// When a part of them cannot be decoded.
+    /// Fails if a shared part cannot be decoded or the changes exceed [`SET_MAX`].
     pub fn changes(&self) -> Result<Vec<AssignmentChange>, SetError> {
         let mut changes = Vec::new();
         let mut room = SET_MAX;
@@ -113,7 +111,7 @@ impl AssignmentSet {
     }
 }
 
-/// Puts the messages of one set together.
+/// Reassembles a set from its messages.
 #[derive(Debug, Default)]
 pub struct Assembler {
     partial: Option<AssignmentSet>,
@@ -121,10 +119,11 @@ pub struct Assembler {
 }
 
 impl Assembler {
-    /// Takes the next message. Returns the set once its last message is there.
+    /// Adds the next message. Returns the set after its last message.
     ///
     /// # Errors
-    /// When the message does not belong to the set that was begun, or the set is too large.
+    /// Fails if the message belongs to another set or needs a higher feature level, or if the set
+    /// is too large.
     pub fn push(&mut self, message: Assignments) -> Result<Option<AssignmentSet>, SetError> {
         let length = message.encoded_len();
         #[cfg(feature = "testing")]
@@ -134,7 +133,7 @@ impl Assembler {
             return Err(SetError::TooLarge);
         }
         if message.level > LEVEL {
-            return Err(SetError::Beyond(message.level));
+            return Err(SetError::LevelTooHigh(message.level));
         }
         let complete = match AssignmentsType::try_from(message.r#type) {
             Ok(kind) => kind == AssignmentsType::Complete,
@@ -155,7 +154,7 @@ impl Assembler {
             != (complete, message.applies_to, message.results_in)
         {
             return Err(SetError::Invalid(
-                "messages of different sets are mixed".to_owned(),
+                "messages of different assignment sets are interleaved".to_owned(),
             ));
         }
         let more = message.more;
@@ -168,22 +167,22 @@ impl Assembler {
     }
 }
 
-/// What a new held set means for the node's tasks. The networks need no list:
-/// they are compared with what the kernel was told.
+/// The task changes between two assignment states. Networks are not listed: they are compared
+/// with the tables last programmed into the kernel.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// New here.
+    /// Newly assigned tasks.
     pub start: Vec<Arc<Task>>,
-    /// Held before, wanted differently now.
+    /// Tasks whose assignment has changed.
     pub update: Vec<Arc<Task>>,
-    /// No longer wanted: stop, then remove every trace.
+    /// Tasks that are no longer assigned, to be stopped and removed.
     pub remove: Vec<TaskId>,
 }
 
 impl Plan {
-    /// The difference between two held sets. Cheap where they share memory.
+    /// Computes the difference between two states. Cheap where they share memory.
     #[must_use]
-    pub fn between(old: &Held, new: &Held) -> Self {
+    pub fn between(old: &AssignmentState, new: &AssignmentState) -> Self {
         let mut plan = Self::default();
         for item in old.tasks.diff(&new.tasks) {
             match item {
@@ -196,12 +195,12 @@ impl Plan {
     }
 }
 
-/// The held set after `set`. `node` is this node: tasks of others are refused.
+/// Returns the state after applying `set`. Rejects tasks assigned to a node other than `node`.
 ///
 /// # Errors
-/// [`SetError`]; then nothing is to be changed.
-pub fn apply(held: &Held, set: &AssignmentSet, node: &NodeId) -> Result<Held, SetError> {
-    let checked = !Bug::StaleAssignments.is_back();
+/// Fails if the set is stale, leaves a gap or is invalid. The caller must then change nothing.
+pub fn apply(held: &AssignmentState, set: &AssignmentSet, node: &NodeId) -> Result<AssignmentState, SetError> {
+    let checked = !Bug::StaleAssignments.enabled();
     if checked && set.results_in < held.revision {
         return Err(SetError::Stale {
             held: held.revision,
@@ -215,18 +214,18 @@ pub fn apply(held: &Held, set: &AssignmentSet, node: &NodeId) -> Result<Held, Se
         });
     }
     let mut next = if set.complete {
-        Held::default()
+        AssignmentState::default()
     } else {
         held.clone()
     };
     next.revision = set.results_in;
-    // A row may be sent before its network: rows of networks that are not there yet wait.
+    // A row may arrive before its network; defer such rows to a second pass.
     let mut early = Vec::new();
     let changes = set.changes()?;
     for change in &changes {
         let Some(change) = &change.change else {
             return Err(SetError::Invalid(
-                "a change of a kind this version does not know".to_owned(),
+                "unknown type of change".to_owned(),
             ));
         };
         if !apply_change(&mut next, change, node)? {
@@ -236,7 +235,7 @@ pub fn apply(held: &Held, set: &AssignmentSet, node: &NodeId) -> Result<Held, Se
     for change in early {
         if !apply_change(&mut next, change, node)? {
             return Err(SetError::Invalid(format!(
-                "a row of a network that is not assigned: {change:?}"
+                "table row for a network that is not assigned: {change:?}"
             )));
         }
     }
@@ -246,9 +245,9 @@ pub fn apply(held: &Held, set: &AssignmentSet, node: &NodeId) -> Result<Held, Se
     Ok(next)
 }
 
-/// Keeps what did not change in the memory it was in, so that later comparisons
-/// (and the kernel) are spared.
-fn keep_equal(held: &Held, next: &mut Held) {
+/// Reuses the old `Arc` of each unchanged task and network, so that later diffs and kernel updates
+/// can skip it by pointer comparison.
+fn keep_equal(held: &AssignmentState, next: &mut AssignmentState) {
     for (id, old) in &held.networks {
         if let Some(new) = next.networks.get_mut(id)
             && **new == **old
@@ -265,8 +264,8 @@ fn keep_equal(held: &Held, next: &mut Held) {
     }
 }
 
-/// False if the change is a row of a network that is not there (yet).
-fn apply_change(next: &mut Held, change: &Change, node: &NodeId) -> Result<bool, SetError> {
+/// Applies one change. Returns false if it is a row of a network that is not assigned (yet).
+fn apply_change(next: &mut AssignmentState, change: &Change, node: &NodeId) -> Result<bool, SetError> {
     match change {
         Change::Task(task) => {
             check_id("task", &task.id)?;
@@ -290,7 +289,7 @@ fn apply_change(next: &mut Held, change: &Change, node: &NodeId) -> Result<bool,
             let id = NetworkId::from(&network.id);
             view_mut(next, &id, true).network = network.clone();
         }
-        Change::RemoveNetwork(_) if Bug::NetworkKept.is_back() => {}
+        Change::RemoveNetwork(_) if Bug::NetworkKept.enabled() => {}
         Change::RemoveNetwork(id) => {
             next.networks.remove(id.as_str());
         }
@@ -334,7 +333,7 @@ fn apply_change(next: &mut Held, change: &Change, node: &NodeId) -> Result<bool,
     Ok(true)
 }
 
-fn view_mut<'a>(next: &'a mut Held, id: &NetworkId, create: bool) -> &'a mut NetworkView {
+fn view_mut<'a>(next: &'a mut AssignmentState, id: &NetworkId, create: bool) -> &'a mut NetworkView {
     if create && !next.networks.contains_key(id) {
         next.networks.insert(id.clone(), Arc::default());
     }
@@ -354,11 +353,11 @@ fn check_id(kind: &str, id: &str) -> Result<(), SetError> {
     if fits {
         Ok(())
     } else {
-        Err(SetError::Invalid(format!("{kind} with the ID {id:?}")))
+        Err(SetError::Invalid(format!("invalid {kind} ID {id:?}")))
     }
 }
 
-/// The networks that a task is on.
+/// Returns the networks that a task is attached to.
 #[must_use]
 pub fn networks_of(task: &Task) -> BTreeSet<NetworkId> {
     task.networks

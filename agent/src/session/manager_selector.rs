@@ -1,26 +1,26 @@
-//! Which manager to ask next, and when. Pure but for the random numbers that it is given.
+//! Selects the next manager to connect to, and the backoff. Pure, given a random number generator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use swarm_proto::v1::SessionInfo;
 
-use crate::timing::{REGISTER_MAX, REGISTER_MAX_GROWN, SESSION_RETRY, SESSION_RETRY_MAX};
+use crate::timing::{REGISTER_TIMEOUT, REGISTER_TIMEOUT_MAX, SESSION_RETRY, SESSION_RETRY_MAX};
 
-/// Which manager to try next, and how long to wait before. Pure but for the random numbers it is given.
+/// The failure history of the known managers.
 #[derive(Debug, Default)]
-pub(crate) struct Choice {
-    /// Failures in a row of each known address, and the number of the last one (0 for none).
+pub(crate) struct ManagerSelector {
+    /// For each address: consecutive failures, and the sequence number of the last (0 if none).
     failures: BTreeMap<String, (u32, u64)>,
-    /// Failures of all.
+    /// Total number of failures, the source of those sequence numbers.
     failed: u64,
     last: Option<String>,
-    /// Said to be the one to take next.
+    /// The manager to try next, set by [`Self::prefer`].
     preferred: Option<String>,
 }
 
-impl Choice {
-    /// The managers that count now: those a manager told us of, and those we were started with.
+impl ManagerSelector {
+    /// Sets the candidates to the managers from the session information plus the configured ones.
     pub(crate) fn learn(&mut self, remotes: &[String], info: Option<&SessionInfo>) {
         let told = info.into_iter().flat_map(|info| &info.managers);
         let known: BTreeSet<&str> = told
@@ -35,8 +35,9 @@ impl Choice {
         }
     }
 
-    /// One of those that failed least, not the last one if there is another. Who failed longest ago is the first: of
-    /// those that refuse at once and one that hangs, which costs seconds, that is not the one that was just lost.
+    /// Picks a manager with the fewest failures, avoiding the last one tried if possible. Ties go
+    /// to the oldest failure, so that a hung manager that was just lost, which costs seconds to
+    /// try, comes after the others.
     pub(crate) fn next(&mut self, rng: &mut impl rand::Rng) -> Option<String> {
         let preferred = self.preferred.take();
         if let Some(addr) = preferred.filter(|addr| self.failures.contains_key(addr)) {
@@ -48,7 +49,7 @@ impl Choice {
         let others = others.filter(|(addr, _)| only || self.last.as_ref() != Some(*addr));
         let others: Vec<_> = others.collect();
         let first = others.iter().map(|(_, record)| *record).min()?;
-        // Of those that have not failed, any.
+        // Pick at random among those that have not failed.
         let best = others.iter().filter(|(_, record)| *record == first);
         let best: Vec<&String> = best.map(|(addr, _)| *addr).collect();
         let chosen = best[rng.random_range(0..best.len())].clone();
@@ -56,12 +57,12 @@ impl Choice {
         Some(chosen)
     }
 
-    /// This one is to be taken next, at once.
+    /// Makes this manager the next one to try, without a delay.
     pub(crate) fn prefer(&mut self, addr: String) {
         self.preferred = Some(addr);
     }
 
-    /// The attempt or session ended. One that had held for long clears the record of all.
+    /// Records the end of an attempt or session. A long-lived session resets all failure counts.
     pub(crate) fn failed(&mut self, addr: &str, held_long: bool) {
         if held_long {
             self.failures
@@ -75,20 +76,21 @@ impl Choice {
         }
     }
 
-    /// How long the next one has to register this node.
-    pub(crate) fn patience(&self) -> Duration {
+    /// Returns the registration timeout, which doubles with each round of failures.
+    pub(crate) fn register_timeout(&self) -> Duration {
         let rounds = self.failures.values().map(|(count, _)| *count).min();
         let factor = 1 << rounds.unwrap_or(0).min(10);
-        REGISTER_MAX.saturating_mul(factor).min(REGISTER_MAX_GROWN)
+        REGISTER_TIMEOUT.saturating_mul(factor).min(REGISTER_TIMEOUT_MAX)
     }
 
-    /// Nothing while there is a manager that has not failed; then doubling, with jitter.
+    /// Returns the delay before the next attempt: zero while some manager has not failed, then
+    /// exponential backoff with jitter.
     pub(crate) fn wait(&self, rng: &mut impl rand::Rng) -> Duration {
         let fewest = self.failures.values().map(|(count, _)| *count).min();
         match fewest {
             _ if self.preferred.is_some() => Duration::ZERO,
             Some(0) => Duration::ZERO,
-            // Nobody is known: look again when somebody may have told us.
+            // No manager is known: check again later.
             None => SESSION_RETRY_MAX,
             Some(rounds) => {
                 let full = SESSION_RETRY
@@ -105,54 +107,54 @@ mod tests {
     use super::*;
     use rand::SeedableRng as _;
 
-    fn choice(addrs: &[&str]) -> Choice {
+    fn selector(addrs: &[&str]) -> ManagerSelector {
         let remotes: Vec<String> = addrs.iter().map(|&addr| addr.to_owned()).collect();
-        let mut choice = Choice::default();
-        choice.learn(&remotes, None);
-        choice
+        let mut selector = ManagerSelector::default();
+        selector.learn(&remotes, None);
+        selector
     }
 
     #[test]
     fn another_manager_is_tried_at_once_and_waits_begin_when_all_have_failed() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        let mut choice = choice(&["a:1", "b:1", "c:1"]);
+        let mut selector = selector(&["a:1", "b:1", "c:1"]);
         let mut tried = BTreeSet::new();
         for round in 0..3 {
-            let addr = choice.next(&mut rng).unwrap();
+            let addr = selector.next(&mut rng).unwrap();
             assert!(tried.insert(addr.clone()), "{addr} was tried twice");
-            choice.failed(&addr, false);
-            assert_eq!(choice.wait(&mut rng).is_zero(), round < 2);
+            selector.failed(&addr, false);
+            assert_eq!(selector.wait(&mut rng).is_zero(), round < 2);
         }
     }
 
     #[test]
     fn when_all_have_failed_each_is_given_more_time() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        let mut choice = choice(&["a:1", "b:1"]);
+        let mut selector = selector(&["a:1", "b:1"]);
         let mut waited = Vec::new();
         for _ in 0..10 {
-            waited.push(choice.patience().as_secs());
-            let addr = choice.next(&mut rng).unwrap();
-            choice.failed(&addr, false);
+            waited.push(selector.register_timeout().as_secs());
+            let addr = selector.next(&mut rng).unwrap();
+            selector.failed(&addr, false);
         }
         assert_eq!(waited, [5, 5, 10, 10, 20, 20, 40, 40, 40, 40]);
-        assert!(REGISTER_MAX_GROWN < swarm_identity::SESSION_CONNECT_MAX);
-        choice.failed("a:1", true);
-        assert_eq!(choice.patience(), REGISTER_MAX);
+        assert!(REGISTER_TIMEOUT_MAX < swarm_identity::SESSION_CONNECT_MAX);
+        selector.failed("a:1", true);
+        assert_eq!(selector.register_timeout(), REGISTER_TIMEOUT);
     }
 
     #[test]
     fn the_manager_that_was_just_lost_is_tried_after_all_others() {
         for seed in 0..20 {
             let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
-            let mut choice = choice(&["a:1", "b:1", "c:1", "d:1"]);
-            // Each had a session that did not hold for long, the last one because its manager hangs.
+            let mut selector = selector(&["a:1", "b:1", "c:1", "d:1"]);
+            // Each had a short-lived session; the last one ended because its manager hangs.
             for addr in ["b:1", "d:1", "a:1", "c:1"] {
-                choice.failed(addr, false);
+                selector.failed(addr, false);
             }
             for addr in ["b:1", "d:1", "a:1", "c:1"] {
-                assert_eq!(choice.next(&mut rng).as_deref(), Some(addr));
-                choice.failed(addr, false);
+                assert_eq!(selector.next(&mut rng).as_deref(), Some(addr));
+                selector.failed(addr, false);
             }
         }
     }
@@ -160,12 +162,12 @@ mod tests {
     #[test]
     fn waits_grow_to_their_bound_with_jitter() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        let mut choice = choice(&["a:1"]);
+        let mut selector = selector(&["a:1"]);
         let mut longest = Duration::ZERO;
         for _ in 0..40 {
-            let addr = choice.next(&mut rng).unwrap();
-            choice.failed(&addr, false);
-            let wait = choice.wait(&mut rng);
+            let addr = selector.next(&mut rng).unwrap();
+            selector.failed(&addr, false);
+            let wait = selector.wait(&mut rng);
             assert!(wait >= SESSION_RETRY / 2 && wait <= SESSION_RETRY_MAX);
             longest = longest.max(wait);
         }
@@ -173,28 +175,28 @@ mod tests {
     }
 
     #[test]
-    fn the_manager_that_is_known_to_be_heard_is_tried_next_and_at_once() {
+    fn the_preferred_manager_is_tried_next_without_delay() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        let mut choice = choice(&["a:1", "b:1", "c:1"]);
+        let mut selector = selector(&["a:1", "b:1", "c:1"]);
         for addr in ["a:1", "b:1", "c:1"] {
-            choice.failed(addr, false);
-            choice.failed(addr, false);
+            selector.failed(addr, false);
+            selector.failed(addr, false);
         }
-        assert!(!choice.wait(&mut rng).is_zero());
-        choice.prefer("c:1".to_owned());
-        assert!(choice.wait(&mut rng).is_zero());
-        assert_eq!(choice.next(&mut rng).as_deref(), Some("c:1"));
-        assert!(!choice.wait(&mut rng).is_zero());
-        // One that is no manager any more is not.
-        choice.prefer("d:1".to_owned());
-        assert_ne!(choice.next(&mut rng).as_deref(), Some("d:1"));
+        assert!(!selector.wait(&mut rng).is_zero());
+        selector.prefer("c:1".to_owned());
+        assert!(selector.wait(&mut rng).is_zero());
+        assert_eq!(selector.next(&mut rng).as_deref(), Some("c:1"));
+        assert!(!selector.wait(&mut rng).is_zero());
+        // An address that is no longer a manager is not preferred.
+        selector.prefer("d:1".to_owned());
+        assert_ne!(selector.next(&mut rng).as_deref(), Some("d:1"));
     }
 
     #[test]
     fn managers_that_are_gone_are_not_tried_again() {
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
-        let mut choice = choice(&["a:1", "b:1"]);
-        choice.learn(&["b:1".to_owned()], None);
-        assert_eq!(choice.next(&mut rng).as_deref(), Some("b:1"));
+        let mut selector = selector(&["a:1", "b:1"]);
+        selector.learn(&["b:1".to_owned()], None);
+        assert_eq!(selector.next(&mut rng).as_deref(), Some("b:1"));
     }
 }

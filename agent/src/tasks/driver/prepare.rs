@@ -1,0 +1,208 @@
+//! The steps that prepare a task: pull its image, create its sandbox, and create its container.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use swarm_proto::TaskId;
+use swarm_proto::defaults::FILE_MODE;
+use swarm_proto::names::file_path;
+use swarm_proto::v1::{GetTaskFileRequest, MountType, ObjectKind, Task};
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use super::{Deps, pause, runtime_failure};
+use crate::assignments::state::networks_of;
+use crate::host_files::HostFiles;
+use crate::network::{NetworkError, Sandbox};
+use crate::runtime::ContainerFile;
+use crate::tasks::expanded::Expanded;
+use crate::tasks::machine::StepFailure;
+use crate::tasks::spec::{container_config, container_spec, sandbox_spec};
+use crate::volumes::{make_source, unmounted};
+
+/// Number of attempts at a step that fails with a transient error.
+const ATTEMPTS: u32 = 3;
+/// Maximum bytes of secrets, configs and expanded environment that a task may hold in memory
+/// without holding `Deps::files_lock`.
+const SMALL_FILES_MAX: usize = 256 << 10;
+
+fn invalid(text: String) -> StepFailure {
+    StepFailure {
+        code: "invalid-config",
+        text,
+    }
+}
+
+pub(super) async fn pull(deps: &Deps, task: &Task) -> Result<(), StepFailure> {
+    let spec = container_spec(task).map_err(invalid)?;
+    let never = CancellationToken::new();
+    let mut attempt = 0;
+    loop {
+        match deps
+            .runtime
+            .pull(&spec.image, spec.pull_auth.as_ref())
+            .await
+        {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_fatal() || attempt + 1 == ATTEMPTS => {
+                return Err(runtime_failure("prepare-failed", &error));
+            }
+            Err(error) => tracing::info!(%error, "cannot pull image, trying again"),
+        }
+        attempt += 1;
+        pause(attempt, &never).await;
+    }
+}
+
+/// Creates the task's sandbox once its networks are programmed. Returns `None` if cancelled.
+pub(super) async fn sandbox(
+    deps: &Deps,
+    task: &Task,
+    retry_forever: bool,
+    cancel: &CancellationToken,
+) -> Option<Result<Sandbox, StepFailure>> {
+    if in_host_network(task) {
+        let own = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        return Some(Ok(Sandbox {
+            gateway_addr: own,
+            host_addr: own,
+            ..Sandbox::default()
+        }));
+    }
+    let spec = match sandbox_spec(task) {
+        Ok(spec) => spec,
+        Err(text) => return Some(Err(invalid(text))),
+    };
+    let needed = networks_of(task);
+    let mut programmed = deps.programmed.clone();
+    let ready = programmed.wait_for(|state| {
+        needed
+            .iter()
+            .all(|network| state.networks.contains_key(network))
+    });
+    tokio::select! {
+        () = cancel.cancelled() => return None,
+        ready = ready => if ready.is_err() { return None },
+    }
+    for attempt in 0.. {
+        if !pause(attempt, cancel).await {
+            return None;
+        }
+        let (code, error) = match deps.dataplane.ensure_sandbox(&spec).await {
+            Ok(sandbox) => return Some(Ok(sandbox)),
+            Err(error @ NetworkError::PortTaken { .. }) => ("port-taken", error),
+            Err(error @ NetworkError::Invalid(_)) => ("invalid-config", error),
+            Err(error) => ("network-failed", error),
+        };
+        // A port conflict is retried too: the previous holder may be about to release the port.
+        let hopeless = code == "invalid-config" || attempt + 1 >= ATTEMPTS;
+        if hopeless && !retry_forever {
+            return Some(Err(StepFailure {
+                code,
+                text: error.to_string(),
+            }));
+        }
+        tracing::warn!(%error, "cannot create sandbox, trying again");
+    }
+    None
+}
+
+/// Whether the task uses host networking.
+fn in_host_network(task: &Task) -> bool {
+    let host = task.spec.as_ref().and_then(|spec| spec.host.as_ref());
+    host.is_some_and(|host| host.network_mode == "host")
+}
+
+/// Fetches the task's secrets and configs. They go from a manager's memory to the container's and
+/// are stored nowhere else.
+async fn files(deps: &Deps, task: &Task) -> Result<Vec<ContainerFile>, StepFailure> {
+    let spec = container_spec(task).map_err(invalid)?;
+    let secrets = spec.secrets.iter().map(|file| (ObjectKind::Secret, file));
+    let configs = spec.configs.iter().map(|file| (ObjectKind::Config, file));
+    let never = CancellationToken::new();
+    let mut files = Vec::new();
+    for (kind, file) in secrets.chain(configs) {
+        let request = GetTaskFileRequest {
+            task_id: task.id.clone(),
+            kind: kind.into(),
+            id: file.id.clone(),
+        };
+        let mut attempt = 0;
+        let data = loop {
+            match deps.link.file(request.clone()).await {
+                Ok(data) => break data,
+                Err(status) => {
+                    attempt += 1;
+                    let may_pass = matches!(status.code(), Code::Unavailable | Code::Unknown);
+                    if !may_pass || attempt == ATTEMPTS {
+                        return Err(StepFailure {
+                            code: "file-unavailable",
+                            text: format!("{} {}: {}", kind.word(), file.name, status.message()),
+                        });
+                    }
+                    pause(attempt, &never).await;
+                }
+            }
+        };
+        files.push(ContainerFile {
+            target: file_path(kind, file),
+            uid: file.uid,
+            gid: file.gid,
+            mode: file.mode.unwrap_or(FILE_MODE),
+            data,
+        });
+    }
+    Ok(files)
+}
+
+pub(super) async fn create(
+    deps: &Deps,
+    expanded: Result<Expanded, String>,
+    sandbox: Option<Sandbox>,
+) -> Result<(), StepFailure> {
+    let sandbox = sandbox.ok_or_else(|| invalid("the sandbox is missing".to_owned()))?;
+    let Expanded { task, env } = expanded.map_err(invalid)?;
+    let mut config = container_config(&task, &sandbox).map_err(invalid)?;
+    if in_host_network(&task) {
+        let host = HostFiles::read().await.of(&config.spec).map_err(invalid)?;
+        config.hostname = host.hostname;
+        config.etc_hosts = host.etc_hosts;
+        config.resolv_conf = host.resolv_conf;
+    }
+    // One task at a time, so that memory does not grow with the number of replicas.
+    let mut guard = None;
+    let env_size = env.as_ref().map_or(0, |env| env.size());
+    let has_files = !config.spec.secrets.is_empty() || !config.spec.configs.is_empty();
+    if has_files || env_size > SMALL_FILES_MAX {
+        guard = deps.files_lock.take().await;
+    }
+    config.files = files(deps, &task).await?;
+    let size: usize = config.files.iter().map(|file| file.data.len()).sum();
+    let _guard = guard.filter(|_| size + env_size > SMALL_FILES_MAX);
+    if let Some(env) = env {
+        let env = env.expand().map_err(invalid)?;
+        // The spec's variables come first; `container_config` has appended its own.
+        config.spec.env.splice(..env.len(), env);
+    }
+    let unavailable = |text| StepFailure {
+        code: "volume-unavailable",
+        text,
+    };
+    for mount in &mut config.spec.mounts {
+        if mount.r#type() != MountType::Volume {
+            make_source(mount).await.map_err(unavailable)?;
+            continue;
+        }
+        let path = deps.volumes.acquire(&task, mount).await.map_err(unavailable)?;
+        if !mount.no_copy && mount.sub_path.is_empty() {
+            config.filled.push((mount.target.clone(), path.clone()));
+        }
+        mount.source = path.to_string_lossy().into_owned();
+        mount.set_type(MountType::Bind);
+    }
+    let created = deps.runtime.create(&config).await;
+    created.map_err(|error| runtime_failure("create-failed", &error))?;
+    if let Some(reason) = unmounted(&*deps.volumes, &task).await {
+        deps.reporter.note(&TaskId::from(&task.id), reason);
+    }
+    Ok(())
+}
