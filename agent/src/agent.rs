@@ -24,14 +24,14 @@ use super::assignments::store::{LocalError, LocalState, LocalStore, WriteBatch};
 use super::assignments::tables::{self, Goal, Programmed};
 use super::session::reporter::Reporter;
 use super::session::request::Request;
-use super::tasks::status_cache::StatusCache;
-pub use super::tasks::status_cache::TaskView;
 use super::tasks::driver::Deps;
 pub use super::tasks::expanded::EnvTemplate;
 use super::tasks::expanded::expand;
-use super::tasks::spec::{container_spec, ingress_sandbox_spec, sandbox_spec};
-use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use super::tasks::fair_lock::FairLock;
+use super::tasks::spec::{container_spec, ingress_sandbox_spec, sandbox_spec};
+use super::tasks::status_cache::StatusCache;
+pub use super::tasks::status_cache::TaskView;
+use super::tasks::supervisor::{Adopted, Runner, adopt, data_path_port};
 use crate::attachments::{self, Attachments};
 use crate::network::{Dataplane, NetworkError};
 use crate::owner::Owner;
@@ -271,7 +271,8 @@ impl Agent {
             volumes: config.volumes.clone(),
         });
         config.attachments.begin(link.clone());
-        let releaser = attachments::release_unused(config.attachments.clone(), link, cancel.clone());
+        let releaser =
+            attachments::release_unused(config.attachments.clone(), link, cancel.clone());
         let worker = Runner::new(
             deps.clone(),
             stored,
@@ -441,7 +442,7 @@ impl Agent {
         let mut tasks = self.tasks();
         // A task whose container is being removed appears in both lists.
         let known: BTreeSet<String> = tasks.iter().map(|view| view.task.id.clone()).collect();
-        let kept = self.runtime.kept_logs().into_iter();
+        let kept = self.runtime.retained_logs().into_iter();
         tasks.extend(
             kept.filter(|task| !known.contains(&task.id))
                 .map(|task| TaskView {
@@ -580,7 +581,7 @@ fn find(tasks: Vec<TaskView>, reference: &str) -> Result<TaskView, AgentError> {
 
 /// Deletes the retained logs of tasks that are no longer in the cluster state.
 async fn drop_forgotten_logs(deps: &Deps) -> Result<(), String> {
-    let kept = deps.runtime.kept_logs().into_iter().map(|task| task.id);
+    let kept = deps.runtime.retained_logs().into_iter().map(|task| task.id);
     let kept: Vec<String> = kept.collect();
     if kept.is_empty() {
         return Ok(());

@@ -182,7 +182,8 @@ impl Attachments {
                 let view = state.networks.get(&wanted);
                 view.is_some_and(|view| view.endpoints.contains_key(&id))
             });
-            ready.await
+            ready
+                .await
                 .map_err(|_| Status::unavailable("this node is stopping"))?;
             Ok(Attached {
                 network,
@@ -311,7 +312,11 @@ impl Attachments {
 }
 
 /// Releases attachments that no container holds, until the agent stops.
-pub(crate) async fn release_unused(attachments: Attachments, link: ManagerLink, cancel: CancellationToken) {
+pub(crate) async fn release_unused(
+    attachments: Attachments,
+    link: ManagerLink,
+    cancel: CancellationToken,
+) {
     let mut held = attachments.0.held.subscribe();
     let mut goal = link.goal.clone();
     let work = async {

@@ -6,27 +6,27 @@
 //! before its request gets a response.
 
 mod adopt;
-mod pending_request;
 mod change;
 mod create;
 mod driver;
 mod error;
 mod events;
 mod execs;
-mod task_volumes;
 mod handle;
 mod health;
-mod store;
 mod machine;
 mod networks;
 mod ownership;
+mod pending_request;
 mod reattach;
-mod request;
 mod registry;
+mod request;
 mod sandbox;
 mod shared;
 mod steps;
+mod store;
 mod task_view;
+mod task_volumes;
 #[cfg(test)]
 mod tests;
 mod view;

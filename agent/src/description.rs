@@ -90,7 +90,7 @@ impl HostDescription {
         let socket = Socket::open(libc::NETLINK_ROUTE).map_err(netlink("routes"))?;
         let socket = Arc::new(socket);
         let mut first = fixed(&config)?;
-        first.routes = routes(&socket, dataplane.own_subnets()).await?;
+        first.routes = routes(&socket, dataplane.local_subnets()).await?;
         let mut taken = scan_ports(Taken::default()).await;
         first.taken_ports = taken.ports().to_vec();
         let mut problems = dataplane.problems();
@@ -131,7 +131,7 @@ impl HostDescription {
                             continue;
                         }
                     }
-                    match routes(&socket, dataplane.own_subnets()).await {
+                    match routes(&socket, dataplane.local_subnets()).await {
                         Ok(routes) => {
                             sender.send_if_modified(|description| {
                                 let news = description.routes != routes;

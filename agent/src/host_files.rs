@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use swarm_proto::v1::ContainerSpec;
 
-use crate::network::names::resolvconf::ResolvConf;
+use crate::network::dns::resolvconf::ResolvConf;
 use crate::tasks::spec::resolv_conf;
 
 /// The host's hostname and name resolution files.

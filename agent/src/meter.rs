@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use swarm_proto::v1::{ServiceUsage, Usage};
 
 use crate::containers::{ContainerView, Containers};
-use crate::network::requests;
-use crate::runtime::personal::MemoryStats;
+use crate::network::request_counter;
+use crate::runtime::standalone::MemoryStats;
 
 #[derive(Clone, Copy, Debug)]
 struct Reading {
@@ -80,7 +80,7 @@ impl Meter {
 }
 
 async fn requests_of(pid: i32) -> Option<u64> {
-    let counted = tokio::task::spawn_blocking(move || requests::count(pid))
+    let counted = tokio::task::spawn_blocking(move || request_counter::count(pid))
         .await
         .ok()?;
     counted

@@ -19,33 +19,33 @@
 //! | Diagnostics | `check`, `mesh` |
 //! | Netlink, nftables and namespaces | [`host`] |
 
+mod adopt;
 pub mod bridges;
 mod check;
 pub mod config;
 mod describe;
+pub mod dns;
 mod drain;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
+mod fast_path;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gateway;
 pub mod host;
+mod host_port;
 mod ingress;
 mod inner;
 mod ipv6;
-mod repair;
 pub mod kernel;
 mod lb;
 mod links;
 mod mesh;
-pub mod dns;
 mod overlay;
 mod policy;
-mod host_port;
-mod adopt;
+mod repair;
 pub(crate) mod request_counter;
 mod sandbox;
-mod fast_path;
 mod tables;
 mod tunnel;
 

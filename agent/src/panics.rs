@@ -68,7 +68,8 @@ pub(crate) async fn stop_container(
                 let grace = if attempt == 0 { grace } else { Duration::ZERO };
                 let limit = grace.saturating_add(KILL_TIMEOUT);
                 let stopped = tokio::time::timeout(limit, runtime.stop(owner, grace)).await;
-                let stopped = stopped.map_err(|_| "the container is still running after SIGKILL".to_owned())?;
+                let stopped = stopped
+                    .map_err(|_| "the container is still running after SIGKILL".to_owned())?;
                 stopped.map(Some).map_err(|error| error.to_string())
             }
         }

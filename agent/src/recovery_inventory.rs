@@ -21,7 +21,11 @@ use crate::runtime::{Container, ContainerState};
 use crate::tasks::status_cache::StatusCache;
 
 /// Collects the assignments, the latest statuses, and running containers' secrets and configs.
-pub(crate) fn collect(held: &AssignmentState, status_cache: &StatusCache, containers: &[Container]) -> Holdings {
+pub(crate) fn collect(
+    held: &AssignmentState,
+    status_cache: &StatusCache,
+    containers: &[Container],
+) -> Holdings {
     let tasks = held.tasks.iter().map(|(id, task)| Task {
         status: status_cache.status(id).or_else(|| task.status.clone()),
         ..Task::clone(task)
@@ -116,7 +120,9 @@ fn read(pid: i32, path: &str) -> io::Result<Vec<u8>> {
         || mount.filesystem_type() != TMPFS_MAGIC
         || !mount.flags().contains(FsFlags::ST_RDONLY)
     {
-        return Err(io::Error::other("the path is not a regular file on a read-only tmpfs"));
+        return Err(io::Error::other(
+            "the path is not a regular file on a read-only tmpfs",
+        ));
     }
     let mut data = Vec::new();
     File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?

@@ -68,19 +68,18 @@ impl Relay {
                 }
             };
             let (served, permit) = served?;
-            served.send(Tunnel::new(inbound, outbound, end).with_place(permit));
+            served.send(Tunnel::new(inbound, outbound, end).with_permit(permit));
             Some(())
         };
         if tokio::time::timeout(RELAY_TIMEOUT, opening).await.is_err() {
-            tracing::debug!(
-                "a relay connection was not established within {RELAY_TIMEOUT:?}"
-            );
+            tracing::debug!("a relay connection was not established within {RELAY_TIMEOUT:?}");
         }
     }
 
     fn reserve(&self) -> Result<(mpsc::OwnedPermit<Tunnel>, OwnedSemaphorePermit), &'static str> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
-        let permit = permit.map_err(|_| "the node has too many relay connections from managers; close some")?;
+        let permit = permit
+            .map_err(|_| "the node has too many relay connections from managers; close some")?;
         let served = self.served.clone().try_reserve_owned();
         let served = served.map_err(|_| "the node does not serve Docker's API")?;
         Ok((served, permit))

@@ -15,17 +15,17 @@ pub mod fuzzing;
 mod http;
 mod images;
 mod limits;
-mod signal_readiness;
 mod logs;
 mod oci;
-pub mod standalone;
 mod shim;
+mod signal_readiness;
 mod spec;
+pub mod standalone;
 mod stats;
 pub(crate) mod tree;
 
-pub use images::service as image_service;
 pub use images::pull::ImageLimits;
+pub use images::service as image_service;
 pub use logs::file::LogLimits;
 pub use oci::{OciEngine, OciRuntime, RuntimeConfig};
 pub use shim::reexec::reexec;
@@ -163,7 +163,7 @@ pub enum RuntimeError {
     #[error("{0}")]
     InvalidConfig(String),
     /// The container does not exist on this node.
-    #[error("no container for {}", .0.in_words())]
+    #[error("no container for {}", .0.describe())]
     NotFound(Owner),
     /// The operation conflicts with the current state: for example, an image is in use or a
     /// container is not running.

@@ -46,7 +46,9 @@ use self::request::{ApplyError, Request};
 use super::assignments::state::Assembler;
 use super::assignments::tables::Programmed;
 use crate::relay::{CONNECTIONS_MAX, Relay};
-use crate::timing::{GOODBYE_TIMEOUT, LEADER_PROBE_TIMEOUT, LEADER_PROBE_RETRY_MAX, SESSION_RETRY, SESSION_RETRY_MAX};
+use crate::timing::{
+    GOODBYE_TIMEOUT, LEADER_PROBE_RETRY_MAX, LEADER_PROBE_TIMEOUT, SESSION_RETRY, SESSION_RETRY_MAX,
+};
 
 /// Capacity of the outgoing message queue.
 const OUTBOX: usize = 16;
@@ -210,7 +212,9 @@ impl SessionLoop {
             let began = Instant::now();
             let cancel = self.cancel.clone();
             let attempt = async {
-                let result = self.session(addr.as_deref(), selector.register_timeout()).await;
+                let result = self
+                    .session(addr.as_deref(), selector.register_timeout())
+                    .await;
                 // A removal stops all tasks and the error carries no epoch, so verify the manager
                 // first.
                 if let Err(SessionError::Removed { addr, .. }) = &result {
@@ -552,7 +556,10 @@ impl Live {
             self.outbox = closed;
             while let Some(Ok(_)) = self.inbox.next().await {}
         };
-        if tokio::time::timeout(GOODBYE_TIMEOUT, farewell).await.is_err() {
+        if tokio::time::timeout(GOODBYE_TIMEOUT, farewell)
+            .await
+            .is_err()
+        {
             tracing::warn!("timed out telling the manager that this node is leaving");
         }
     }

@@ -1,11 +1,11 @@
 //! The lifecycle of this node's tasks: state machine, driver and supervisor.
 
-pub(crate) mod status_cache;
 pub(crate) mod driver;
 pub(crate) mod expanded;
+pub(crate) mod fair_lock;
 pub(crate) mod health;
 pub mod machine;
 mod recovery;
 pub mod spec;
+pub(crate) mod status_cache;
 pub(crate) mod supervisor;
-pub(crate) mod fair_lock;

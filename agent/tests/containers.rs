@@ -33,7 +33,7 @@ async fn open(host: &Host) -> Containers {
         dataplane: Arc::new(KernelDataplane::new(network).unwrap()),
         attachments: Default::default(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
     };
     Containers::open(config).await.unwrap()
 }

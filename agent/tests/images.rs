@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::json;
-use support::{Host, Layer, Tar, Fault, architecture, busybox, digest, eventually};
+use support::{Fault, Host, Layer, Tar, architecture, busybox, digest, eventually};
 use swarm_agent::runtime::{OciRuntime, Runtime, RuntimeError};
 use swarm_proto::v1::RegistryAuth;
 
@@ -178,7 +178,10 @@ async fn digest_mismatches_are_detected() {
     lying.diff_id = digest(b"something else");
     let (image, _) = host.registry.put_image("lying", json!({}), &[lying]);
     let err = runtime.pull(&image, None).await.unwrap_err();
-    assert!(err.to_string().contains("the image configuration expects"), "{err}");
+    assert!(
+        err.to_string().contains("the image configuration expects"),
+        "{err}"
+    );
 
     // The registry serves a manifest that does not match the requested digest.
     let (image, good) = host
@@ -238,7 +241,8 @@ async fn an_unread_saved_archive_blocks_no_other_operation() {
     let runtime = host.runtime();
     let image = host.serve_busybox();
     runtime.pull(&image, None).await.unwrap();
-    let unread = swarm_agent::runtime::image_service::Images::save(&runtime, std::slice::from_ref(&image));
+    let unread =
+        swarm_agent::runtime::image_service::Images::save(&runtime, std::slice::from_ref(&image));
     let unread = unread.await.unwrap();
     let others = async {
         runtime.collect_garbage(&[]).await.unwrap();
@@ -666,7 +670,8 @@ async fn a_stalled_registry_times_out_with_the_reason() {
         .push((slow, Fault::Drip(size)));
     let err = host.runtime().pull(&image, None).await.unwrap_err();
     assert!(
-        err.to_string().contains("was interrupted after") && err.to_string().contains("bytes received within"),
+        err.to_string().contains("was interrupted after")
+            && err.to_string().contains("bytes received within"),
         "{err}"
     );
 }
@@ -693,7 +698,10 @@ async fn redirects_are_limited_and_leak_no_credentials() {
     host.runtime().pull(&image, Some(&auth)).await.unwrap();
     let requests = elsewhere.state.lock().unwrap().requests.clone();
     assert_eq!(requests.len(), 2, "{requests:?}");
-    assert!(requests.iter().all(|(_, shown)| shown.is_none()), "{requests:?}");
+    assert!(
+        requests.iter().all(|(_, shown)| shown.is_none()),
+        "{requests:?}"
+    );
 
     let (host, image) = with_fault("/nowhere", Fault::Hang);
     let round = Fault::Redirect(format!(

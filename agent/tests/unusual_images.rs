@@ -17,7 +17,9 @@ use tar::EntryType;
 
 /// Runs a script in a container of busybox plus the layers `above`, and returns its output.
 async fn run_script(host: &Host, runtime: &OciRuntime, above: &[Vec<u8>], script: &str) -> String {
-    run_script_as(host, runtime, above, "", script).await.unwrap()
+    run_script_as(host, runtime, above, "", script)
+        .await
+        .unwrap()
 }
 
 async fn run_script_as(

@@ -152,7 +152,9 @@ fn unknown_flag(flag: &str, path: &[&str], similar: Option<String>) -> String {
         let name = flag.strip_prefix("--");
         name.is_some() && command.get_arguments().any(|arg| arg.get_long() == name)
     };
-    let renamed = SERVICE_EQUIVALENTS.iter().find(|(theirs, _)| *theirs == flag);
+    let renamed = SERVICE_EQUIVALENTS
+        .iter()
+        .find(|(theirs, _)| *theirs == flag);
     let renamed = renamed.map(|(_, ours)| (*ours).to_owned());
     let meant = [
         renamed,

@@ -37,8 +37,11 @@ pub struct Completion {
 
 /// Prints the completion script.
 pub fn run(flags: &Completion) -> Result {
-    let failed =
-        |error: std::io::Error| Failure::Plain(format!("cannot run swarm to generate the completion script: {error}"));
+    let failed = |error: std::io::Error| {
+        Failure::Plain(format!(
+            "cannot run swarm to generate the completion script: {error}"
+        ))
+    };
     let own = std::env::current_exe().map_err(failed)?;
     let script = Process::new(own)
         .env(COMPLETE_VAR, &flags.shell)

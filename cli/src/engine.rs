@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::Value;
 
-pub use self::body::{JsonLines, BodyReader, upload};
+pub use self::body::{BodyReader, JsonLines, upload};
 pub use self::target::Target;
 use crate::failure::{Failure, Result};
 
@@ -235,7 +235,8 @@ impl Engine {
         headers.insert(UPGRADE, http::HeaderValue::from_static("tcp"));
         let response = self.send(request).await?;
         let upgraded = hyper::upgrade::on(response).await;
-        let upgraded = upgraded.map_err(|error| format!("cannot upgrade the connection to swarmd: {error}"))?;
+        let upgraded = upgraded
+            .map_err(|error| format!("cannot upgrade the connection to swarmd: {error}"))?;
         Ok(TokioIo::new(upgraded))
     }
 }

@@ -16,8 +16,8 @@ use crate::engine::Target;
 use crate::engine::session::{self, End, SessionOptions};
 use crate::engine::{ApiRequest, Engine, Resolved};
 use crate::failure::{Failure, Result};
-use crate::terminal::{self, Chunk, Raw, Writer};
 use crate::task_hint;
+use crate::terminal::{self, Chunk, Raw, Writer};
 
 /// Number of input messages buffered for a task.
 const QUEUE: usize = 4;

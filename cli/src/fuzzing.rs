@@ -10,7 +10,7 @@ use swarm_proto::v1::{NetworkSpec, ServiceSpec};
 
 use crate::output::human;
 use crate::output::template::Template;
-use crate::{Command, ClusterCommand, auth, filter, flag_values, network, service};
+use crate::{ClusterCommand, Command, auth, filter, flag_values, network, service};
 
 /// Checks that a `--format` template that parses renders deterministically or returns an error.
 pub fn template(data: &[u8]) {
@@ -86,7 +86,8 @@ pub fn flag_value(data: &[u8]) {
         }
         10 => {
             let given: Vec<String> = text.split('\n').map(str::to_owned).collect();
-            let _ = filter::ParsedFilters::parse(&given, &["id", "name", "label"]).map(|it| it.common());
+            let _ = filter::ParsedFilters::parse(&given, &["id", "name", "label"])
+                .map(|it| it.common());
         }
         _ => {
             if let Ok((name, replicas)) = service::scale::parse(text) {

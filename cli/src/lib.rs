@@ -186,7 +186,9 @@ async fn run(cli: Cli) -> Result {
         Command::Volume(command) => volume::run(command, &engine()).await,
         Command::Completion(flags) => completion::run(&flags),
         Command::Man(flags) => completion::man(&flags),
-        Command::Cluster(command) => run_cluster_command(command, &Daemon::connect(target).await?).await,
+        Command::Cluster(command) => {
+            run_cluster_command(command, &Daemon::connect(target).await?).await
+        }
     }
 }
 
@@ -213,8 +215,12 @@ async fn run_cluster_command(command: ClusterCommand, daemon: &Daemon) -> Result
         ClusterCommand::Service(command) => service::run(command, daemon).await,
         ClusterCommand::Stack(command) => stack::run(command, daemon).await,
         ClusterCommand::Network(command) => network::run(command, daemon).await,
-        ClusterCommand::Secret(command) => secret_config::run(command, ObjectKind::Secret, daemon).await,
-        ClusterCommand::Config(command) => secret_config::run(command, ObjectKind::Config, daemon).await,
+        ClusterCommand::Secret(command) => {
+            secret_config::run(command, ObjectKind::Secret, daemon).await
+        }
+        ClusterCommand::Config(command) => {
+            secret_config::run(command, ObjectKind::Config, daemon).await
+        }
         ClusterCommand::Cert(command) => cert::run(command, daemon).await,
     }
 }

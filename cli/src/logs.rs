@@ -21,8 +21,8 @@ use crate::engine::{ApiRequest, Engine, Resolved};
 use crate::failure::Result;
 use crate::output;
 use crate::output::human::{now, parse_time};
-use crate::terminal::{Chunk, write};
 use crate::task_hint;
+use crate::terminal::{Chunk, write};
 
 /// Fetch the logs of a container or task on this node, including stopped tasks
 #[derive(clap::Args, Debug)]
@@ -199,7 +199,10 @@ impl Log {
 }
 
 /// Waits until the reader of standard output closes it. Never returns if the output is a file.
-#[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a panic here ends only the CLI, not swarmd"
+)]
 async fn stdout_closed() {
     let (sender, receiver) = oneshot::channel();
     // Not `spawn_blocking`: the runtime would wait for that thread at exit.

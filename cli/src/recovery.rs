@@ -33,7 +33,10 @@ impl Passphrase {
             (None, Ok(given)) => given,
             (None, Err(_)) => {
                 let typed = prompt_secret("Passphrase: ")?;
-                if is_new && std::io::stdin().is_terminal() && typed != prompt_secret("Confirm passphrase: ")? {
+                if is_new
+                    && std::io::stdin().is_terminal()
+                    && typed != prompt_secret("Confirm passphrase: ")?
+                {
                     return Err("the passphrases do not match".into());
                 }
                 typed

@@ -13,10 +13,10 @@ use tonic::{Code, Status};
 use crate::daemon::Daemon;
 use crate::failure::{Failure, Result};
 use crate::filter::ParsedFilters;
+use crate::flag_values::key_value;
 use crate::output::list::{self, Columns, Format, Row};
 use crate::output::{human, json};
 use crate::pretty::Pretty;
-use crate::flag_values::key_value;
 use crate::{output, removal};
 
 const COLUMNS: Columns = &[
@@ -193,7 +193,11 @@ async fn create(flags: Create, kind: ObjectKind, daemon: &Daemon) -> Result {
     output::line(&made.id)
 }
 
-async fn find(daemon: &Daemon, kind: ObjectKind, name: &str) -> std::result::Result<SecretOrConfig, Status> {
+async fn find(
+    daemon: &Daemon,
+    kind: ObjectKind,
+    name: &str,
+) -> std::result::Result<SecretOrConfig, Status> {
     let request = GetFileRequest {
         r#ref: name.to_owned(),
     };
@@ -233,17 +237,15 @@ async fn change(flags: Update, kind: ObjectKind, daemon: &Daemon) -> Result {
         labels_only: false,
     };
     let has_data = flags.file.is_some();
-    let found: SecretOrConfig = call_for_kind!(daemon, kind, update_secret, update_config, request)?;
+    let found: SecretOrConfig =
+        call_for_kind!(daemon, kind, update_secret, update_config, request)?;
     output::line(&flags.name)?;
     if has_data {
         let services = daemon.services(ListServicesRequest::default()).await?;
         let users = services.iter().filter(|one| uses(one, kind, &found.id));
         let users: Vec<_> = users.map(|one| one.name()).collect();
         if !users.is_empty() {
-            output::warn(&format!(
-                "started a rolling update of {}",
-                users.join(", ")
-            ));
+            output::warn(&format!("started a rolling update of {}", users.join(", ")));
         }
     }
     Ok(())

@@ -263,7 +263,11 @@ fn rows(
         let at = meta.created_at.unwrap_or_default();
         (at.seconds, at.nanos, meta.version.unwrap_or_default().index)
     };
-    tasks.sort_by(|a, b| slot_key(a).cmp(&slot_key(b)).then(created(b).cmp(&created(a))));
+    tasks.sort_by(|a, b| {
+        slot_key(a)
+            .cmp(&slot_key(b))
+            .then(created(b).cmp(&created(a)))
+    });
     let mut before = None;
     tasks
         .iter()

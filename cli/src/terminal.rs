@@ -50,7 +50,10 @@ pub fn check(tty: bool, interactive: bool) -> Result {
 }
 
 /// Returns a channel of chunks read from standard input. The channel closes at EOF.
-#[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a panic here ends only the CLI, not swarmd"
+)]
 pub fn input() -> mpsc::Receiver<Bytes> {
     let (chunks, queue) = mpsc::channel(QUEUE);
     // A dedicated thread, because a terminal read cannot be cancelled. It ends with the process.
@@ -89,7 +92,10 @@ pub struct Writer {
 
 impl Writer {
     /// Starts the thread.
-    #[expect(clippy::disallowed_methods, reason = "a panic here ends only the CLI, not swarmd")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a panic here ends only the CLI, not swarmd"
+    )]
     pub fn start() -> Self {
         let (chunks, mut queue) = mpsc::channel::<Chunk>(QUEUE);
         let (end, ended) = oneshot::channel();

@@ -9,10 +9,10 @@ use serde_json::{Map, Value, json};
 use crate::container::filters;
 use crate::engine::{ApiRequest, Engine};
 use crate::failure::Result;
+use crate::flag_values::key_value;
 use crate::output;
 use crate::output::human::show_decimal;
 use crate::output::list::{self, Columns, Format, Row};
-use crate::flag_values::key_value;
 
 const COLUMNS: Columns = &[("Driver", "DRIVER"), ("Name", "VOLUME NAME")];
 

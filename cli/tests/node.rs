@@ -305,7 +305,8 @@ async fn a_worker_serves_local_commands_but_not_cluster_commands() {
     assert_eq!(run(&["leave"]).await.out, "Node left the swarm.\n");
     let result = run(&["init"]).await;
     assert!(
-        result.err
+        result
+            .err
             .starts_with("Error response from daemon: This node is already part of a swarm.")
     );
 

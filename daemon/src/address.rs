@@ -183,7 +183,11 @@ pub fn origin(text: &str, chosen: IpAddr, local: &[LocalAddress]) -> Option<Orig
 ///
 /// # Errors
 /// Fails with a message for the operator if the address is gone and has no unambiguous replacement.
-pub fn rediscover(known: IpAddr, origin: &Origin, local: &[LocalAddress]) -> Result<IpAddr, String> {
+pub fn rediscover(
+    known: IpAddr,
+    origin: &Origin,
+    local: &[LocalAddress],
+) -> Result<IpAddr, String> {
     if local.iter().any(|address| address.addr == known) {
         return Ok(known);
     }

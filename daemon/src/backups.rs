@@ -89,7 +89,8 @@ fn write_if_due(state: &State, end: &str, now: Timestamp) -> Result<Duration> {
     if let Some(age) = age.filter(|age| *age < every) {
         return Ok(every - age);
     }
-    let key = BackupKey::from_bytes(&schedule.key).context("the backup schedule has no encryption key")?;
+    let key = BackupKey::from_bytes(&schedule.key)
+        .context("the backup schedule has no encryption key")?;
     let mut file = tempfile::NamedTempFile::new_in(dir)?;
     file.write_all(&key.seal(&state.encode()))?;
     file.as_file().sync_all()?;

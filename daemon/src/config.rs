@@ -169,7 +169,8 @@ impl File {
             ("dashboard-certificate", &self.dashboard_certificate),
             ("dashboard-key", &self.dashboard_key),
         ];
-        let dashboard = dashboard.map(|(key, path)| missing(key, path.as_deref(), AccessFlags::R_OK));
+        let dashboard =
+            dashboard.map(|(key, path)| missing(key, path.as_deref(), AccessFlags::R_OK));
         dashboard
             .into_iter()
             .chain([self.missing_runtime()])
@@ -240,10 +241,7 @@ impl File {
             }
         }
         if file.dashboard_certificate.is_some() != file.dashboard_key.is_some() {
-            problems.push(
-                "dashboard-certificate, dashboard-key: set both or neither"
-                    .to_owned(),
-            );
+            problems.push("dashboard-certificate, dashboard-key: set both or neither".to_owned());
         }
         if file.docker_names.len() > 32 {
             problems.push("docker-names: at most 32 names are allowed".to_owned());
@@ -284,7 +282,10 @@ impl File {
                     && own.port() == other.port()
                     && (own == *other || own.ip().is_unspecified() || other.ip().is_unspecified())
                 {
-                    problems.push(format!("{key}: port {} is also used by {other_key}", own.port()));
+                    problems.push(format!(
+                        "{key}: port {} is also used by {other_key}",
+                        own.port()
+                    ));
                 }
             }
         }

@@ -7,10 +7,11 @@ use std::sync::{Arc, Weak};
 use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _, select};
 use nix::unistd::{Group, chown};
-use swarm_docker::answer::Refusal;
-use swarm_docker::nodes::{Io, Nodes};
-use swarm_docker::{About, Client, Services, on_behalf_of};
-use swarm_identity::{AuthorizeLayer, Connection, LocalListener, Person, Tunnel};
+use swarm_docker::hijack::Io;
+use swarm_docker::nodes::Nodes;
+use swarm_docker::response::ApiError;
+use swarm_docker::{Client, EngineInfo, Services, on_behalf_of};
+use swarm_identity::{AuthorizeLayer, Connection, LocalListener, Principal, Tunnel};
 use swarm_proto::NodeId;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
@@ -20,7 +21,7 @@ use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
 use crate::Node;
-use crate::router::{ManagerSlot, LocalRouter};
+use crate::router::{LocalRouter, ManagerSlot};
 use crate::timing::LOCAL_CONNECT_TIMEOUT;
 
 /// Group that owns the Docker sockets, if it exists. As with Docker, its members are effectively
@@ -50,8 +51,8 @@ pub async fn listen(path: &Path) -> io::Result<LocalListener> {
 
 /// Returns the version and data directory that the Docker API reports.
 #[must_use]
-pub fn about(data_dir: &Path) -> About {
-    About {
+pub fn about(data_dir: &Path) -> EngineInfo {
+    EngineInfo {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         data_dir: data_dir.to_owned(),
     }
@@ -62,7 +63,7 @@ pub fn about(data_dir: &Path) -> About {
 pub fn services(router: LocalRouter) -> Services {
     let authorized = AuthorizeLayer::new().layer(router);
     on_behalf_of(
-        Arc::new(Person::admin("swarmd")),
+        Arc::new(Principal::admin("swarmd")),
         BoxCloneSyncService::new(authorized),
     )
 }
@@ -84,7 +85,7 @@ impl NodeConnector {
     }
 
     /// Opens an in-memory connection to this node.
-    async fn connect_local(&self) -> Result<Box<dyn Io>, Refusal> {
+    async fn connect_local(&self) -> Result<Box<dyn Io>, ApiError> {
         let (near, far) = tokio::io::duplex(BUFFER);
         let sent = self.own.send_timeout(far, LOCAL_CONNECT_TIMEOUT).await;
         sent.map_err(|_| Status::unavailable("this node is too busy, or is stopping: try again"))?;
@@ -93,12 +94,13 @@ impl NodeConnector {
 }
 
 impl Nodes for NodeConnector {
-    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, Refusal>> {
+    fn connect(&self, node_id: &str) -> BoxFuture<'_, Result<Box<dyn Io>, ApiError>> {
         let node_id = NodeId::from(node_id);
         Box::pin(async move {
             let refused = || Status::unavailable(self.slot.unavailable_reason());
             let node = self.node.upgrade().ok_or_else(refused)?;
-            let manager = node.query_manager(|manager| (manager.node_id(), manager.relay().clone()));
+            let manager =
+                node.query_manager(|manager| (manager.node_id(), manager.relay().clone()));
             let (own, relay) = manager.await.ok_or_else(refused)?;
             if own == node_id {
                 return self.connect_local().await;
@@ -111,12 +113,12 @@ impl Nodes for NodeConnector {
 /// Accepts Docker API clients on a unix socket.
 pub fn local(socket: LocalListener) -> impl Stream<Item = io::Result<Client>> {
     let client = |connection: Connection| {
-        let person = connection.info().person.clone();
+        let person = connection.info().principal.clone();
         let client = match connection.hung_up() {
-            Some(gone) => Client::with_end(connection, gone),
+            Some(gone) => Client::with_disconnect_signal(connection, gone),
             None => Client::new(connection),
         };
-        client.of(person)
+        client.with_principal(person)
     };
     socket
         .incoming()

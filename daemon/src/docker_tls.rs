@@ -19,7 +19,7 @@ use swarm_agent::session::SessionState;
 use swarm_docker as docker;
 use swarm_identity::admission::{HANDSHAKE_TIMEOUT, Pool, Quota, QuotaPermit, Ticket, is_eviction};
 use swarm_identity::docker::{Client, DockerServer, Fingerprint, client_of, request_server};
-use swarm_identity::{Identity, Person, Renewal};
+use swarm_identity::{Identity, Principal, Renewal};
 use swarm_proto::ClusterId;
 use swarm_proto::errors::chain;
 use swarm_proto::v1::{Author, Rights};
@@ -218,7 +218,7 @@ impl DockerTls {
             };
             let connection = acceptor.next().await;
             let person = Arc::clone(&connection.person);
-            let client = docker::Client::new(connection).of(Some(person));
+            let client = docker::Client::new(connection).with_principal(Some(person));
             Some((Ok(client), Some(acceptor)))
         })
     }
@@ -301,8 +301,9 @@ async fn admit(
 ) -> Result<Option<TlsConnection>, String> {
     let text = |error: io::Error| error.to_string();
     let server = access.borrow().server.clone();
-    let (server, cluster) = server
-        .ok_or("this node has no server certificate: it is not in a swarm or cannot reach a manager")?;
+    let (server, cluster) = server.ok_or(
+        "this node has no server certificate: it is not in a swarm or cannot reach a manager",
+    )?;
     // Set no timeout for unread data, since users suspend their terminals. TCP keepalives detect
     // dead peers.
     stream.set_nodelay(true).map_err(text)?;
@@ -347,7 +348,7 @@ async fn admit(
         .ip()
         .to_canonical()
         .to_string();
-    let person = Arc::new(Person {
+    let person = Arc::new(Principal {
         author: Author {
             name: client.name.clone(),
             from,
@@ -391,7 +392,7 @@ async fn close_on_revocation(mut access: watch::Receiver<Access>, client: Client
 /// The TLS connection of an authorized user.
 #[derive(Debug)]
 pub struct TlsConnection {
-    person: Arc<Person>,
+    person: Arc<Principal>,
     stream: TlsStream<TcpStream>,
     _guard: AbortOnDropHandle<()>,
     _permit: QuotaPermit,

@@ -25,13 +25,15 @@ pub async fn take_down(
         containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
     let stopped = running.map(|container| async move {
         if let Err(error) = runtime.stop(&container.owner, container.stop_grace).await {
-            tracing::warn!(%error, owner = container.owner.in_words(), "cannot stop container");
+            tracing::warn!(%error, owner = container.owner.describe(), "cannot stop container");
         }
     });
     join_all(stopped).await;
     // Unmount, so that deleting the data directory does not delete data on mounted file systems.
     unmount_all(&data_dir.join("volumes")).context("unmounting volumes")?;
-    dataplane.reconcile_own(Vec::new(), Vec::new()).await?;
+    dataplane
+        .reconcile_standalone(Vec::new(), Vec::new())
+        .await?;
     Ok(dataplane.teardown().await?)
 }
 

@@ -7,24 +7,24 @@ mod autolock;
 mod backups;
 pub mod config;
 pub mod docker;
+pub mod docker_tls;
 pub mod down;
 pub mod environment;
-pub mod metrics;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
-pub mod query_context;
 pub mod host;
 mod init;
 mod local_service;
 pub mod manager;
 pub mod member;
+pub mod metrics;
 pub mod node;
+pub mod query_context;
+mod quorum_recovery;
 mod raft_dir;
 mod recovery_service;
-pub mod docker_tls;
-pub mod settings;
-mod quorum_recovery;
 pub mod router;
+pub mod settings;
 pub mod timing;
 pub mod upgrade;
 pub mod usage;
@@ -44,10 +44,10 @@ use tonic_health::server::{HealthReporter, HealthService};
 
 pub use crate::environment::{Environment, Tune};
 pub use crate::host::{Host, SystemHost};
-use crate::query_context::NodeQueryContext;
 use crate::local_service::LocalService;
 pub use crate::node::Node;
-pub use crate::router::{ManagerSlot, LocalRouter};
+use crate::query_context::NodeQueryContext;
+pub use crate::router::{LocalRouter, ManagerSlot};
 
 /// Services that every node has on its local socket.
 const OWN_SERVICES: &[&str] = &[

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use swarm_agent::runtime::{ExecConfig, ExecInput, ExecOutput, LogLine, LogOptions};
-use swarm_identity::person_of;
+use swarm_identity::principal_of;
 use swarm_proto::v1::node_local_server::NodeLocal;
 use swarm_proto::v1::{
     self, CheckNodeRequest, CheckNodeResponse, CloseDashboardRequest, CloseDashboardResponse,
@@ -117,7 +117,7 @@ impl NodeLocal for LocalService {
         &self,
         request: Request<ListLocalNetworksRequest>,
     ) -> Result<Response<ListLocalNetworksResponse>, Status> {
-        let rights = &person_of(&request).rights;
+        let rights = &principal_of(&request).rights;
         let mut networks = self.node.local_networks().await;
         // The gateway bridge has no `network`, so every user sees it.
         networks.retain(|local| {

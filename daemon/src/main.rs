@@ -22,19 +22,19 @@ use swarm_agent::network::kernel::KernelDataplane;
 use swarm_agent::relay::Relay;
 use swarm_agent::runtime::{OciEngine, OciRuntime, RuntimeConfig};
 use swarm_daemon::config::{Args, File, generic_resources};
+use swarm_daemon::docker_tls::DockerTls;
 use swarm_daemon::down::take_down;
 use swarm_daemon::metrics::MetricsServer;
 use swarm_daemon::query_context::NodeQueryContext;
-use swarm_daemon::docker_tls::DockerTls;
 use swarm_daemon::timing::SHUTDOWN_TIMEOUT;
 use swarm_daemon::upgrade::builds::Builds;
 use swarm_daemon::upgrade::process::{Handover, ProcessRole, reap_inherited};
 use swarm_daemon::upgrade::service::Service as Upgrade;
 use swarm_daemon::{Environment, ManagerSlot, Node, SystemHost, docker, local_services, usage};
-use swarm_dashboard::{Dashboard, Parts};
+use swarm_dashboard::{Dashboard, DashboardConfig};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_docker::{Api, on_behalf_of, serve as serve_docker, serve_cluster};
-use swarm_identity::{AuthorizeLayer, LocalListener, Person, Tcp, UnlockKey, grpc_server};
+use swarm_identity::{AuthorizeLayer, LocalListener, Principal, Tcp, UnlockKey, grpc_server};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -84,8 +84,8 @@ fn main() -> ExitCode {
     }
     start_log(&args);
     #[cfg(feature = "museum")]
-    if let Ok(bug) = std::env::var(swarm_proto::museum::VARIABLE)
-        && let Err(reason) = swarm_proto::museum::put_back_named(&bug)
+    if let Ok(bug) = std::env::var(swarm_proto::bug_injection::VARIABLE)
+        && let Err(reason) = swarm_proto::bug_injection::enable_by_name(&bug)
     {
         eprintln!("swarmd: {reason}");
         return ExitCode::FAILURE;
@@ -214,7 +214,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         dataplane: dataplane.clone(),
         attachments: attachments.clone(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
     })
     .await
     .context("restoring the containers of this node")?;
@@ -231,7 +231,7 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
         }),
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
         tune: Arc::new(|_| ()),
         journal_max: swarm_insight::journal::BYTES_MAX,
         runtime,
@@ -273,10 +273,10 @@ async fn serve(args: Args, file: File, mut process: Handover) -> Result<()> {
     );
     let services =
         local_services(&node, slot.clone(), nodes.clone())?.with(|own| own.add_service(upgrade));
-    let dashboard = Dashboard::new(Parts {
-        place: Arc::new(NodeQueryContext::new(&node, slot, nodes.clone())),
+    let dashboard = Dashboard::new(DashboardConfig {
+        access: Arc::new(NodeQueryContext::new(&node, slot, nodes.clone())),
         services: on_behalf_of(
-            Arc::new(Person::admin("the web page")),
+            Arc::new(Principal::admin("the web page")),
             docker::services(services.clone()),
         ),
         nodes: nodes.clone(),

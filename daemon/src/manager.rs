@@ -15,7 +15,7 @@ use swarm_identity::{
 };
 use swarm_insight::journal::Journal;
 use swarm_manager::clock::system_clock;
-use swarm_manager::{Hearing, Manager, ManagerConfig, Relay, ca};
+use swarm_manager::{LeaderContact, Manager, ManagerConfig, Relay, ca};
 use swarm_proto::NodeId;
 use swarm_proto::v1::dispatcher_server::SERVICE_NAME as DISPATCHER;
 use swarm_proto::v1::{NodeRole, Transaction};
@@ -31,8 +31,8 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use crate::environment::Tune;
-use crate::raft_dir::{RaftDir, Reason};
 use crate::quorum_recovery::{self, InventoryStore};
+use crate::raft_dir::{RaftDir, Reason};
 use crate::router::ManagerSlot;
 use crate::timing::{DRAIN_TIMEOUT, LEAVE_GROUP_TIMEOUT};
 use crate::{autolock, backups};
@@ -249,14 +249,18 @@ impl RunningManager {
             context.fatal.clone(),
             cancel.clone(),
         ));
-        let health_task = tokio::spawn(report_health(manager.hearing(), health, cancel.clone()));
+        let health_task = tokio::spawn(report_health(
+            manager.leader_contact(),
+            health,
+            cancel.clone(),
+        ));
         let journal = open_journal(context).await;
         let journal_task = {
             let (journal, store, cancel) =
                 (journal.clone(), Arc::clone(raft.store()), cancel.clone());
             tokio::spawn(async move {
                 if let Some(journal) = journal {
-                    journal.keep(store, system_clock(), cancel).await;
+                    journal.follow(store, system_clock(), cancel).await;
                 }
             })
         };
@@ -435,14 +439,14 @@ async fn unless_stopped<T>(
 
 /// Reports the dispatcher as healthy while this manager can forward agent heartbeats to a leader.
 async fn report_health(
-    mut hearing: watch::Receiver<Hearing>,
+    mut hearing: watch::Receiver<LeaderContact>,
     health: HealthReporter,
     cancel: CancellationToken,
 ) {
     loop {
         let status = match *hearing.borrow_and_update() {
-            Hearing::Heard => ServingStatus::Serving,
-            Hearing::Doubtful | Hearing::Unheard => ServingStatus::NotServing,
+            LeaderContact::Connected => ServingStatus::Serving,
+            LeaderContact::Uncertain | LeaderContact::Lost => ServingStatus::NotServing,
         };
         health.set_service_status(DISPATCHER, status).await;
         tokio::select! {

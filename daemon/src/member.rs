@@ -29,11 +29,11 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::host::Host;
-use crate::manager::{StartMode, ManagerContext, RunningManager};
 use crate::docker_tls::DockerTls;
-use crate::settings::{Location, Settings};
+use crate::host::Host;
+use crate::manager::{ManagerContext, RunningManager, StartMode};
 use crate::router::{PREPARING, WORKER};
+use crate::settings::{Location, Settings};
 use crate::timing::{LEAVE_TIMEOUT, START_RETRY, START_RETRY_MAX};
 
 /// The dependencies and configuration needed to start a [`Membership`].

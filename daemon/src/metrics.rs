@@ -23,10 +23,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use swarm_agent::containers::{ContainerView, Containers};
-use swarm_agent::runtime::personal::ContainerStats;
+use swarm_agent::runtime::standalone::ContainerStats;
 use swarm_identity::admission::{Pool, Ticket};
-use swarm_insight::figures::{Cluster, cluster};
 use swarm_insight::journal::Journal;
+use swarm_insight::metrics::{Cluster, cluster};
 use swarm_manager::clock::since_epoch;
 use swarm_proto::names::task_short_name;
 use swarm_proto::v1::{HopState, LocalState, NodeRole};
@@ -189,7 +189,9 @@ impl MetricsServer {
     /// Returns why this node is not ready, or `None` if it is.
     async fn not_ready_reason(&self) -> Option<String> {
         let info = self.node.info();
-        let has_leader = self.node.query_manager(|manager| manager.raft().has_leader());
+        let has_leader = self
+            .node
+            .query_manager(|manager| manager.raft().has_leader());
         let serves = info.control_available && has_leader.await == Some(true);
         match info.state() {
             _ if !info.error.is_empty() => Some(info.error),
@@ -224,11 +226,21 @@ impl MetricsServer {
             ("version", info.version.clone()),
             ("role", role.to_owned()),
         ];
-        set(&scrape.gauge("swarm_node_info", "Node name, ID, version and role"), &labels, 1);
+        set(
+            &scrape.gauge("swarm_node_info", "Node name, ID, version and role"),
+            &labels,
+            1,
+        );
         let is_ready = self.not_ready_reason().await.is_none();
-        let ready = scrape.gauge("swarm_node_ready", "Whether this node is ready, as reported by /ready");
+        let ready = scrape.gauge(
+            "swarm_node_ready",
+            "Whether this node is ready, as reported by /ready",
+        );
         set(&ready, &Vec::new(), u64::from(is_ready));
-        let size = scrape.gauge("swarm_disk_bytes", "Size of the data directory's file system");
+        let size = scrape.gauge(
+            "swarm_disk_bytes",
+            "Size of the data directory's file system",
+        );
         let free = scrape.gauge("swarm_disk_free_bytes", "Free space on that file system");
         for disk in info.disks {
             let labels = vec![("path", disk.path)];
@@ -291,10 +303,7 @@ impl MetricsServer {
         let networks = self.node.networks_by_id().await.unwrap_or_default();
         let cpu = scrape.counter("swarm_container_cpu_seconds", "CPU time used");
         let memory = scrape.gauge("swarm_container_memory_bytes", "Memory in use");
-        let limit = scrape.gauge(
-            "swarm_container_memory_limit_bytes",
-            "Memory limit",
-        );
+        let limit = scrape.gauge("swarm_container_memory_limit_bytes", "Memory limit");
         let processes = scrape.gauge("swarm_container_processes", "Processes and threads");
         let connections = scrape.gauge(
             "swarm_container_tcp_connections",
@@ -306,10 +315,7 @@ impl MetricsServer {
         );
         let received = scrape.counter("swarm_container_network_receive_bytes", "Bytes received");
         let sent = scrape.counter("swarm_container_network_transmit_bytes", "Bytes sent");
-        let errors = scrape.counter(
-            "swarm_container_network_errors",
-            "Packet errors and drops",
-        );
+        let errors = scrape.counter("swarm_container_network_errors", "Packet errors and drops");
         for (view, stats) in &read {
             let (service, name) = match &view.task {
                 Some(task) => {
@@ -403,7 +409,8 @@ impl MetricsServer {
             "Voting managers, by reachability from this manager",
         );
         let voters = raft.members().into_iter().filter(|member| member.voter);
-        let (reachable, unreachable): (Vec<_>, Vec<_>) = voters.partition(|member| member.reachable);
+        let (reachable, unreachable): (Vec<_>, Vec<_>) =
+            voters.partition(|member| member.reachable);
         set(
             &members,
             &vec![("reachable", "true".to_owned())],
@@ -415,7 +422,10 @@ impl MetricsServer {
             unreachable.len() as u64,
         );
         add(
-            &scrape.counter("swarm_store_changes", "Object changes since this manager started"),
+            &scrape.counter(
+                "swarm_store_changes",
+                "Object changes since this manager started",
+            ),
             &none,
             raft.store().changes(),
         );
@@ -456,7 +466,10 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
     for (kind, count) in &cluster.objects {
         set(&objects, &by("kind", kind), *count);
     }
-    let waiting = scrape.gauge("swarm_scheduler_waiting_tasks", "Tasks waiting for a suitable node");
+    let waiting = scrape.gauge(
+        "swarm_scheduler_waiting_tasks",
+        "Tasks waiting for a suitable node",
+    );
     set(&waiting, &Vec::new(), cluster.waiting);
     let wanted = scrape.gauge("swarm_service_tasks_desired", "Desired number of tasks");
     let running = scrape.gauge("swarm_service_tasks_running", "Running tasks");
@@ -464,11 +477,11 @@ fn collect_cluster(scrape: &mut Scrape, cluster: &Cluster) {
         set(&wanted, &by("service", service), *is_wanted);
         set(&running, &by("service", service), *runs);
     }
-    let addresses = scrape.gauge("swarm_network_addresses", "Size of the network's address pool");
-    let used = scrape.gauge(
-        "swarm_network_addresses_used",
-        "Allocated addresses",
+    let addresses = scrape.gauge(
+        "swarm_network_addresses",
+        "Size of the network's address pool",
     );
+    let used = scrape.gauge("swarm_network_addresses_used", "Allocated addresses");
     for (network, [in_use, all]) in &cluster.networks {
         set(&addresses, &by("network", network), *all);
         set(&used, &by("network", network), *in_use);

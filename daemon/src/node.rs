@@ -111,7 +111,7 @@ impl Node {
                 let (env, slot) = (&self.env, self.slot.clone());
                 let is_locked = move || slot.unavailable_reason() == LOCKED;
                 tokio::spawn(
-                    swarm_agent::locked::stop_unheard(
+                    swarm_agent::locked::stop_tasks_without_manager(
                         Arc::clone(&env.disk),
                         env.threads,
                         env.data_dir.clone(),

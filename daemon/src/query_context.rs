@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use swarm_docker::nodes::{Nodes, local};
-use swarm_insight::{Ground, Place};
+use swarm_insight::{ClusterAccess, QueryContext};
 use swarm_proto::v1::{
     CheckNodeRequest, CheckNodeResponse, InfoRequest, InfoResponse, LogsRequest, Trial,
 };
@@ -18,7 +18,7 @@ use crate::router::ManagerSlot;
 /// Timeout for a TCP connection to another manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The daemon's implementation of [`Place`].
+/// The daemon's implementation of [`ClusterAccess`].
 #[derive(Clone)]
 pub struct NodeQueryContext {
     node: Weak<Node>,
@@ -39,11 +39,11 @@ impl NodeQueryContext {
 }
 
 #[tonic::async_trait]
-impl Place for NodeQueryContext {
-    async fn ground(&self) -> Result<Ground, Status> {
+impl ClusterAccess for NodeQueryContext {
+    async fn context(&self) -> Result<QueryContext, Status> {
         let refused = || Status::unavailable(self.slot.unavailable_reason());
         let node = self.node.upgrade().ok_or_else(refused)?;
-        let ground = node.query_manager(|manager| Ground {
+        let ground = node.query_manager(|manager| QueryContext {
             consensus: manager.raft().clone(),
             journal: manager.journal().cloned(),
         });
@@ -55,7 +55,8 @@ impl Place for NodeQueryContext {
             .await
             .map_err(|error| error.message)?;
         let response = node.info(InfoRequest {}).await;
-        response.map(tonic::Response::into_inner)
+        response
+            .map(tonic::Response::into_inner)
             .map_err(|status| status.message().to_owned())
     }
 
@@ -96,7 +97,7 @@ impl Place for NodeQueryContext {
         Ok(lines)
     }
 
-    async fn answers(&self, addr: &str) -> bool {
+    async fn is_reachable(&self, addr: &str) -> bool {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
         matches!(connected, Ok(Ok(_)))
     }

@@ -23,7 +23,7 @@ use swarm_store::{Consensus as _, State};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use crate::timing::{EPOCH_POLL_INTERVAL, QUORUM_TIMEOUT, PROBE_TIMEOUT};
+use crate::timing::{EPOCH_POLL_INTERVAL, PROBE_TIMEOUT, QUORUM_TIMEOUT};
 
 /// Size limit of one node's inventory in bytes; enough for 1000 tasks with networks and secrets.
 const HOLDINGS_MAX: usize = 64 << 20;
@@ -215,13 +215,14 @@ impl InventoryStore {
         let uploaded = state
             .nodes()
             .filter(|node| self.disk.exists(&self.path(&node.id)));
-        uploaded.map(|node| {
-            let plain = self
-                .sealer
-                .open(node.id.as_bytes(), &self.disk.read(&self.path(&node.id))?)?;
-            Ok(Holdings::decode(&plain[..])?)
-        })
-        .collect()
+        uploaded
+            .map(|node| {
+                let plain = self
+                    .sealer
+                    .open(node.id.as_bytes(), &self.disk.read(&self.path(&node.id))?)?;
+                Ok(Holdings::decode(&plain[..])?)
+            })
+            .collect()
     }
 
     pub(crate) fn remove(&self) {
@@ -239,7 +240,10 @@ pub(crate) struct Service {
     inventories: InventoryStore,
 }
 
-pub(crate) fn service(raft: &Arc<RaftNode>, inventories: InventoryStore) -> SurvivorServer<Service> {
+pub(crate) fn service(
+    raft: &Arc<RaftNode>,
+    inventories: InventoryStore,
+) -> SurvivorServer<Service> {
     SurvivorServer::new(Service {
         raft: Arc::downgrade(raft),
         inventories,

@@ -158,11 +158,7 @@ impl RaftDir {
             .unwrap_or_default()
         {
             let key_file = KeyStore::new(&dir).path();
-            if self
-                .disk
-                .list(&dir)
-                .is_ok_and(|files| files == [key_file])
-            {
+            if self.disk.list(&dir).is_ok_and(|files| files == [key_file]) {
                 remove_dir(&*self.disk, &dir)?;
             }
         }

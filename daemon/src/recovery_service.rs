@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use swarm_identity::backup::{self, BackupKey};
-use swarm_manager::adoption::GATHERING;
+use swarm_manager::ca::GATHERING;
 use swarm_proto::v1::recovery_server::{Recovery, RecoveryServer};
 use swarm_proto::v1::{
     AcceptRequest, AdoptRequest, Adopted, BackupChunk, BackupRequest, NodeAddresses, Nothing,
@@ -56,7 +56,9 @@ impl Recovery for Service {
             Ok(state) => (state, String::new()),
             Err(error) => (
                 raft.store().state(),
-                format!("this backup has one manager's local state, and other managers may have newer changes: {error}"),
+                format!(
+                    "this backup has one manager's local state, and other managers may have newer changes: {error}"
+                ),
             ),
         };
         if state.is_gathering() {

@@ -91,7 +91,7 @@ impl Engine {
             dataplane: dataplane.clone(),
             attachments: attachments.clone(),
             disk: SystemDisk::shared(),
-            threads: Threads::Own,
+            threads: Threads::Dedicated,
         });
         let containers = containers.await.unwrap();
         let (relay, managers) = Relay::new();
@@ -103,7 +103,7 @@ impl Engine {
             host: Arc::new(FakeHost),
             net: Tcp::shared(),
             disk: SystemDisk::shared(),
-            threads: Threads::Own,
+            threads: Threads::Dedicated,
             tune: Arc::new(|_| ()),
             journal_max: 1 << 20,
             runtime: runtime.clone(),
@@ -612,7 +612,7 @@ async fn a_manager_reaches_the_api_of_every_node() {
 
     let get = |path: &str| Request::get(path).body(String::new()).unwrap();
     for (id, name) in ids.iter().zip(["h1", "h2"]) {
-        let answer = nodes::ask(&*h1.nodes, id, get("/v1.50/info"))
+        let answer = nodes::send_request(&*h1.nodes, id, get("/v1.50/info"))
             .await
             .unwrap();
         let body = answer.into_body().collect().await.unwrap().to_bytes();
@@ -628,7 +628,9 @@ async fn a_manager_reaches_the_api_of_every_node() {
         "/containers/web/exec",
         r#"{"Cmd":["echo","hi"],"AttachStdout":true}"#,
     );
-    let made = nodes::ask(&*h1.nodes, &ids[1], exec).await.unwrap();
+    let made = nodes::send_request(&*h1.nodes, &ids[1], exec)
+        .await
+        .unwrap();
     let body = made.into_body().collect().await.unwrap().to_bytes();
     let made: serde_json::Value = serde_json::from_slice(&body).unwrap();
     let mut start = post(
@@ -638,14 +640,16 @@ async fn a_manager_reaches_the_api_of_every_node() {
     let headers = start.headers_mut();
     headers.insert("Connection", "Upgrade".parse().unwrap());
     headers.insert("Upgrade", "tcp".parse().unwrap());
-    let started = nodes::ask(&*h1.nodes, &ids[1], start).await.unwrap();
+    let started = nodes::send_request(&*h1.nodes, &ids[1], start)
+        .await
+        .unwrap();
     assert_eq!(started.status(), 101);
     let mut streams = TokioIo::new(hyper::upgrade::on(started).await.unwrap());
     let mut output = Vec::new();
     streams.read_to_end(&mut output).await.unwrap();
     assert_eq!(output, b"\x01\0\0\0\0\0\0\x07echo hi");
 
-    let refused = nodes::ask(&*h2.nodes, &ids[0], get("/info")).await;
+    let refused = nodes::send_request(&*h2.nodes, &ids[0], get("/info")).await;
     let refused = refused.unwrap_err();
     assert_eq!(refused.status, 503);
     assert!(

@@ -56,7 +56,7 @@ async fn start_with(
         host: Arc::new(FakeHost),
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
         tune: Arc::new(|_| ()),
         journal_max: 0,
         runtime,
@@ -132,7 +132,7 @@ async fn a_standalone_container_survives_init_and_leave() {
         dataplane: dataplane.clone(),
         attachments: Default::default(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
     };
     let containers = Containers::open(config).await.unwrap();
     let mut web = NewContainer::default();

@@ -43,7 +43,9 @@ pub async fn scale(services: &Services, id: &str, replicas: u64) -> Result<(), A
     change(services, id, |spec| {
         let mode = spec.mode.and_then(|mode| mode.mode);
         if !matches!(mode, None | Some(Mode::Replicated(_))) {
-            return Err(ApiError::bad_request("scale can only be used with replicated mode"));
+            return Err(ApiError::bad_request(
+                "scale can only be used with replicated mode",
+            ));
         }
         spec.mode = Some(ServiceMode {
             mode: Some(Mode::Replicated(ReplicatedMode {
@@ -107,12 +109,20 @@ pub async fn roll_back(services: &Services, id: &str) -> Result<(), ApiError> {
 }
 
 /// Sets a node to "active", "pause" or "drain". A drain is rolling, like `swarm node drain`.
-pub async fn set_availability(services: &Services, id: &str, availability: &str) -> Result<(), ApiError> {
+pub async fn set_availability(
+    services: &Services,
+    id: &str,
+    availability: &str,
+) -> Result<(), ApiError> {
     let availability = match availability {
         "active" => NodeAvailability::Active,
         "pause" => NodeAvailability::Pause,
         "drain" => NodeAvailability::Drain,
-        _ => return Err(ApiError::bad_request("availability must be active, pause or drain")),
+        _ => {
+            return Err(ApiError::bad_request(
+                "availability must be active, pause or drain",
+            ));
+        }
     };
     let mut control = control(services);
     let request = GetNodeRequest {

@@ -55,7 +55,8 @@ impl ConnectionCounts {
                 .flatten()
                 .unwrap_or_default()
         });
-        let reports: Vec<Vec<TaskCalls>> = reports.buffer_unordered(CONCURRENCY_MAX).collect().await;
+        let reports: Vec<Vec<TaskCalls>> =
+            reports.buffer_unordered(CONCURRENCY_MAX).collect().await;
         let found = between_services(state, &reports.concat());
         let found: Value = found
             .into_iter()
@@ -83,7 +84,8 @@ fn between_services(state: &State, calls: &[TaskCalls]) -> BTreeMap<(String, Str
     }
     for task in state.tasks() {
         let addresses = task.networks.iter().flat_map(|network| &network.addresses);
-        owners.extend(addresses.filter_map(|addr| Some((address(addr)?, task.service_id.as_str()))));
+        owners
+            .extend(addresses.filter_map(|addr| Some((address(addr)?, task.service_id.as_str()))));
     }
     let mut found = BTreeMap::new();
     for task in calls {

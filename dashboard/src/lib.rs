@@ -5,8 +5,8 @@
 //! browser is connected.
 
 mod actions;
-mod connections;
 mod auth;
+mod connections;
 mod live;
 mod model;
 mod routes;
@@ -32,8 +32,8 @@ use swarm_insight::ClusterAccess;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::connections::ConnectionCounts;
 use crate::auth::Auth;
+use crate::connections::ConnectionCounts;
 use crate::live::Live;
 use crate::terminal::Terminals;
 
@@ -234,7 +234,9 @@ impl Dashboard {
         let service = service_fn(move |request| {
             let (dashboard, admission) = (Arc::clone(&self), Arc::clone(&shared));
             admission.ticket.count_request();
-            async move { Ok::<_, std::convert::Infallible>(dashboard.respond(request, &admission).await) }
+            async move {
+                Ok::<_, std::convert::Infallible>(dashboard.respond(request, &admission).await)
+            }
         });
         let mut server = auto::Builder::new(TokioExecutor::new());
         server

@@ -9,8 +9,8 @@ use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::{Value, json};
-use swarm_docker::response::{self, ApiResponse, ApiError, ApiResult, ok};
 use swarm_docker::request::Query;
+use swarm_docker::response::{self, ApiError, ApiResponse, ApiResult, ok};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::insight_client::InsightClient;
@@ -72,7 +72,11 @@ fn done() -> ApiResult {
 
 impl Dashboard {
     /// Responds to one request. The first one with a valid session authenticates the connection.
-    pub(crate) async fn respond(&self, request: Request<Incoming>, admission: &Admission) -> ApiResponse {
+    pub(crate) async fn respond(
+        &self,
+        request: Request<Incoming>,
+        admission: &Admission,
+    ) -> ApiResponse {
         let mut response = match self.dispatch(request, admission).await {
             Ok(response) => response,
             Err(error) => error.into(),
@@ -151,10 +155,19 @@ impl Dashboard {
 
     /// Returns the ID of the node that a task is assigned to.
     async fn node_of(&self, task: &str) -> Result<String, ApiError> {
-        let state = self.config.access.context().await?.consensus.store().state();
+        let state = self
+            .config
+            .access
+            .context()
+            .await?
+            .consensus
+            .store()
+            .state();
         let node = state.task(task).map(|task| task.node_id.clone());
         node.filter(|node| !node.is_empty()).ok_or_else(|| {
-            ApiError::not_found("this task has no container: it was removed or is not assigned to a node yet")
+            ApiError::not_found(
+                "this task has no container: it was removed or is not assigned to a node yet",
+            )
         })
     }
 
@@ -176,7 +189,14 @@ impl Dashboard {
                 reference => ok(&self.events(reference).await?),
             },
             ["calls"] => {
-                let state = self.config.access.context().await?.consensus.store().state();
+                let state = self
+                    .config
+                    .access
+                    .context()
+                    .await?
+                    .consensus
+                    .store()
+                    .state();
                 ok(&self.connections.get(&state, &self.config.nodes).await)
             }
             ["tasks", task, "log"] => {
@@ -199,7 +219,8 @@ impl Dashboard {
         match parts {
             ["services", id, "scale"] => {
                 let replicas = query.number("replicas")?;
-                let replicas = replicas.ok_or_else(|| ApiError::bad_request("the number of replicas is required"))?;
+                let replicas = replicas
+                    .ok_or_else(|| ApiError::bad_request("the number of replicas is required"))?;
                 actions::scale(services, id, replicas).await?;
             }
             ["services", id, "update"] => actions::update(services, id, query.get("image")).await?,
@@ -220,7 +241,9 @@ impl Dashboard {
                 let typed = read_body(body, INPUT_MAX).await?;
                 self.terminals.send(name, Input::Stdin(typed)).await?;
             }
-            ["terminals", name, "size"] => self.terminals.send(name, Input::Resize(size()?)).await?,
+            ["terminals", name, "size"] => {
+                self.terminals.send(name, Input::Resize(size()?)).await?
+            }
             _ => return Err(ApiError::not_found("page not found")),
         }
         done()

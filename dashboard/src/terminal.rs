@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use swarm_docker::response::ApiError;
 use swarm_docker::nodes::{Nodes, local};
+use swarm_docker::response::ApiError;
 use swarm_proto::v1::exec_request::Message as Input;
 use swarm_proto::v1::exec_response::Message as Output;
 use swarm_proto::v1::{ExecRequest, ExecResize, ExecStart, LogsRequest};
@@ -86,7 +86,9 @@ impl Terminals {
             let _open = &open;
             match output.map(|output| output.message) {
                 Ok(Some(Output::Stdout(data) | Output::Stderr(data))) => data,
-                Ok(Some(Output::ExitCode(code))) => format!("\r\n[exited with code {code}]\r\n").into(),
+                Ok(Some(Output::ExitCode(code))) => {
+                    format!("\r\n[exited with code {code}]\r\n").into()
+                }
                 Ok(None) => Bytes::new(),
                 Err(status) => format!("\r\n[{}]\r\n", status.message()).into(),
             }

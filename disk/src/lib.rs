@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub use system::SystemDisk;
 #[cfg(feature = "testing")]
 pub use system::disable_syncs;
-pub use threads::{Blocking, WorkerHandle, Threads};
+pub use threads::{Blocking, Threads, WorkerHandle};
 
 /// The files and databases of one host.
 ///

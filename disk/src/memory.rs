@@ -239,8 +239,9 @@ impl Disk for MemoryDisk {
         state.names.retain(|path, _| !path.starts_with(dir));
         state.durable_names.retain(|path, _| !path.starts_with(dir));
         let inside = |change: &DirChange| {
-            let (DirChange::Link(path, _) | DirChange::Unlink(path) | DirChange::Rename(_, path, _)) =
-                change;
+            let (DirChange::Link(path, _)
+            | DirChange::Unlink(path)
+            | DirChange::Rename(_, path, _)) = change;
             path.starts_with(dir)
         };
         state.dir_changes.retain(|change| !inside(change));
@@ -306,7 +307,9 @@ impl Disk for MemoryDisk {
                 state.next_file += 1;
                 state.files.insert(file, Content::default());
                 state.names.insert(path.to_owned(), file);
-                state.dir_changes.push(DirChange::Link(path.to_owned(), file));
+                state
+                    .dir_changes
+                    .push(DirChange::Link(path.to_owned(), file));
                 file
             }
         };

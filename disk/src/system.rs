@@ -294,7 +294,9 @@ impl From<sled::Error> for DatabaseError {
 fn catch_panic<T>(work: impl FnOnce() -> sled::Result<T>) -> Result<T, DatabaseError> {
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(result) => Ok(result?),
-        Err(_) => Err(DatabaseError::Corrupt("sled panicked while accessing the database".to_owned())),
+        Err(_) => Err(DatabaseError::Corrupt(
+            "sled panicked while accessing the database".to_owned(),
+        )),
     }
 }
 

@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use swarm_proto::v1::{GetStateMarkRequest, StateMark};
 use tokio::time::Instant;
 
-use crate::response::{ApiError, ApiResult, raw_json, full};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, full, raw_json};
 use crate::router::Route;
 
 /// Maximum cache size in bytes. The whole cache is cleared when it would be exceeded.

@@ -4,6 +4,7 @@
 //! per cluster container (a container created through this API) in the replicated store. Requests
 //! about a single container are forwarded to its node.
 
+pub mod container_config;
 pub mod containers;
 pub mod create;
 pub mod entries;
@@ -19,4 +20,3 @@ pub mod progress;
 pub mod rules;
 pub mod system;
 pub mod volumes;
-pub mod container_config;

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use crate::response::ApiError;
 use crate::fields::parse_time;
+use crate::response::ApiError;
 
 /// Maximum number of values across all filters.
 const VALUES_MAX: usize = 10_000;
@@ -105,9 +105,9 @@ impl Filters {
                 _ => None,
             };
             let values = values.ok_or_else(malformed)?;
-            left = left
-                .checked_sub(values.len())
-                .ok_or_else(|| ApiError::bad_request(format!("more than {VALUES_MAX} values in filters")))?;
+            left = left.checked_sub(values.len()).ok_or_else(|| {
+                ApiError::bad_request(format!("more than {VALUES_MAX} values in filters"))
+            })?;
             filters.insert(name, values);
         }
         let filters = Self(filters, OnceLock::new());
@@ -218,7 +218,11 @@ impl Filters {
         let text = match self.of("until") {
             [] => return Ok(None),
             [text] => text,
-            _ => return Err(ApiError::bad_request("more than one until filter specified")),
+            _ => {
+                return Err(ApiError::bad_request(
+                    "more than one until filter specified",
+                ));
+            }
         };
         if let Ok(span) = text.parse::<jiff::SignedDuration>() {
             return Ok(Some(jiff::Timestamp::now().as_second() - span.as_secs()));

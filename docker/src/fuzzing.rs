@@ -14,11 +14,11 @@ use swarm_agent::owner::Owner;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{Container, ServiceSpec};
 
-use crate::response::ApiError;
-use crate::request::Query;
 use crate::filters::Filters;
 use crate::node::attach;
 use crate::node::{create, show};
+use crate::request::Query;
+use crate::response::ApiError;
 use crate::swarm::logs::LogQuery;
 use crate::swarm::{read, registry_auth, write};
 use crate::version::ApiVersion;
@@ -55,8 +55,10 @@ fn container(given: Value) {
         Ok(made) => made,
         Err(error) => return check_error(&error),
     };
-    let second = made(&request_from_inspect(first)).expect("inspect output is a valid create request");
-    let third = made(&request_from_inspect(second.clone())).expect("inspect output is a valid create request");
+    let second =
+        made(&request_from_inspect(first)).expect("inspect output is a valid create request");
+    let third = made(&request_from_inspect(second.clone()))
+        .expect("inspect output is a valid create request");
     let parts = |container: Container| {
         let (spec, host) = (container.spec, container.host);
         (

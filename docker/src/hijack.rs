@@ -9,8 +9,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::ReaderStream;
 
-use crate::response::{self, ApiResponse};
 use crate::request::ApiRequest;
+use crate::response::{self, ApiResponse};
 
 /// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -80,7 +80,9 @@ where
     tokio::spawn(async move {
         match upgrade.await {
             Ok(connection) => session(Box::new(TokioIo::new(connection))).await,
-            Err(error) => tracing::debug!(%error, "client disconnected before the connection upgrade"),
+            Err(error) => {
+                tracing::debug!(%error, "client disconnected before the connection upgrade")
+            }
         }
     });
     let mut response = upgraded();

@@ -7,8 +7,7 @@
 
 #![recursion_limit = "256"] // for the large `json!` object of `docker info`
 
-pub mod response;
-pub mod request;
+mod cache;
 pub mod cluster;
 pub mod decode;
 pub mod fields;
@@ -18,10 +17,11 @@ pub mod fuzzing;
 pub mod hijack;
 pub mod node;
 pub mod nodes;
+pub mod request;
+pub mod response;
 pub mod router;
 mod routes;
 mod server;
-mod cache;
 pub mod swarm;
 mod system;
 pub mod version;
@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use swarm_agent::containers::Containers;
-use swarm_identity::{ConnectionInfo, Person};
+use swarm_identity::{ConnectionInfo, Principal};
 use swarm_proto::defaults::MESSAGE_MAX;
 use swarm_proto::v1::control_client::ControlClient;
 use swarm_proto::v1::insight_client::InsightClient;
@@ -45,10 +45,10 @@ use tonic::Status;
 use tower::ServiceExt as _;
 use tower::util::BoxCloneSyncService;
 
-use crate::response::ApiError;
-use crate::nodes::Nodes;
-pub use crate::server::{Client, serve, serve_cluster};
 use crate::cache::ResponseCache;
+use crate::nodes::Nodes;
+use crate::response::ApiError;
+pub use crate::server::{Client, serve, serve_cluster};
 use crate::swarm::events::EventLog;
 
 /// In-process access to the gRPC services on the node's local socket.
@@ -60,7 +60,7 @@ pub type Services = BoxCloneSyncService<
 
 /// Wraps `services` to attribute each request to `principal`, unless it already has a caller.
 #[must_use]
-pub fn on_behalf_of(principal: Arc<Person>, services: Services) -> Services {
+pub fn on_behalf_of(principal: Arc<Principal>, services: Services) -> Services {
     BoxCloneSyncService::new(services.map_request(
         move |mut request: http::Request<tonic::body::Body>| {
             request
@@ -119,7 +119,7 @@ impl Api {
 
     /// Returns a copy that acts as `principal`. If `containers` is false, the node's local objects
     /// can be neither read nor changed.
-    pub(crate) fn for_principal(&self, principal: &Arc<Person>, containers: bool) -> Self {
+    pub(crate) fn for_principal(&self, principal: &Arc<Principal>, containers: bool) -> Self {
         let api = self.clone();
         Self {
             services: on_behalf_of(Arc::clone(principal), api.services),

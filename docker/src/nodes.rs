@@ -19,9 +19,9 @@ use swarm_proto::v1::node_local_client::NodeLocalClient;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
-use crate::response::{ApiError, ApiResult};
-use crate::request::ApiRequest;
 use crate::hijack::{self, Io};
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult};
 
 /// Connections to the API of the cluster's nodes.
 pub trait Nodes: Send + Sync + 'static {

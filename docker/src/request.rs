@@ -15,13 +15,13 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use swarm_agent::runtime::personal::ByteStream;
+use swarm_agent::runtime::standalone::ByteStream;
 use tokio::runtime::Handle;
 
 use crate::Api;
-use crate::response::ApiError;
 use crate::decode::decode;
 use crate::filters::Filters;
+use crate::response::ApiError;
 use crate::version::ApiVersion;
 
 /// Maximum size of a JSON body in bytes; the same as for gRPC messages.
@@ -171,8 +171,8 @@ impl ApiRequest {
             return Ok(Bytes::new());
         }
         while let Some(frame) = self.body.frame().await {
-            let frame =
-                frame.map_err(|error| ApiError::bad_request(format!("reading the request: {error}")))?;
+            let frame = frame
+                .map_err(|error| ApiError::bad_request(format!("reading the request: {error}")))?;
             let data = frame.into_data().unwrap_or_default();
             if whole.len() + data.len() > max {
                 return Err(ApiError::new(
@@ -191,7 +191,8 @@ impl ApiRequest {
 /// # Errors
 /// Fails if a field has the wrong type.
 pub fn read<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    let decoded = decode(value).map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
+    let decoded =
+        decode(value).map_err(|error| ApiError::bad_request(format!("invalid JSON: {error}")))?;
     Ok(decoded.value)
 }
 
@@ -255,7 +256,9 @@ impl Query {
         match self.get(name) {
             "" => Ok(None),
             text => text.parse().map(Some).map_err(|_| {
-                ApiError::bad_request(format!("invalid value for {name}: {text:?} is not a number"))
+                ApiError::bad_request(format!(
+                    "invalid value for {name}: {text:?} is not a number"
+                ))
             }),
         }
     }
@@ -266,8 +269,9 @@ impl Query {
     /// Fails if the parameter is missing or not a number.
     pub fn object_version(&self, kind: &str) -> Result<u64, ApiError> {
         let text = self.get("version");
-        text.parse()
-            .map_err(|_| ApiError::bad_request(format!("invalid {kind} version '{text}': invalid syntax")))
+        text.parse().map_err(|_| {
+            ApiError::bad_request(format!("invalid {kind} version '{text}': invalid syntax"))
+        })
     }
 }
 

@@ -4,12 +4,13 @@ use std::future::Future;
 use std::pin::Pin;
 
 use http::Method;
-use swarm_identity::person::Need;
+use swarm_identity::principal::Permission;
 
-use crate::response::ApiResult;
 use crate::request::ApiRequest;
+use crate::response::ApiResult;
 
-type Handler = Box<dyn Fn(ApiRequest) -> Pin<Box<dyn Future<Output = ApiResult> + Send>> + Send + Sync>;
+type Handler =
+    Box<dyn Fn(ApiRequest) -> Pin<Box<dyn Future<Output = ApiResult> + Send>> + Send + Sync>;
 
 /// An entry of the route table.
 pub struct Route {
@@ -21,7 +22,7 @@ pub struct Route {
     pub(crate) is_cached: bool,
     /// The required permission. By default, safe methods need a role without limits and all others
     /// need the admin role.
-    pub(crate) need: Need,
+    pub(crate) need: Permission,
 }
 
 /// Creates a route. In `pattern`, "{id}" matches one path segment and "{name*}" matches one or
@@ -32,9 +33,9 @@ where
 {
     Route {
         need: if method.is_safe() {
-            Need::ReadAll
+            Permission::ReadAll
         } else {
-            Need::Admin
+            Permission::Admin
         },
         method,
         pattern: parts(pattern),
@@ -77,7 +78,7 @@ impl Route {
     #[must_use]
     pub fn authorized_by_grpc(self) -> Self {
         Self {
-            need: Need::Read,
+            need: Permission::Read,
             ..self
         }
     }
@@ -86,7 +87,7 @@ impl Route {
     #[must_use]
     pub fn for_admins(self) -> Self {
         Self {
-            need: Need::Admin,
+            need: Permission::Admin,
             ..self
         }
     }

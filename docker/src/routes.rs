@@ -5,7 +5,7 @@ use crate::node::{
     self, attach, containers, files as archive, images, stats, volume_owners, volumes,
 };
 use crate::router::{Route, delete, get, head, post, put};
-use crate::swarm::{self, unsupported, events, files, logs, networks, nodes, services, tasks};
+use crate::swarm::{self, events, files, logs, networks, nodes, services, tasks, unsupported};
 use crate::system;
 
 /// Returns the routes of `docker.sock`.
@@ -96,25 +96,86 @@ pub fn of_cluster() -> Vec<Route> {
         get("/containers/{id*}/json", cluster::containers::inspect),
         post("/containers/{id*}/rename", cluster::containers::rename),
         delete("/containers/{id*}", cluster::containers::remove),
-        post("/containers/{id*}/start", cluster::containers::forward_container),
-        post("/containers/{id*}/stop", cluster::containers::forward_container),
-        post("/containers/{id*}/restart", cluster::containers::forward_container),
-        post("/containers/{id*}/kill", cluster::containers::forward_container),
-        post("/containers/{id*}/pause", cluster::containers::forward_container),
-        post("/containers/{id*}/unpause", cluster::containers::forward_container),
-        post("/containers/{id*}/update", cluster::containers::forward_container),
-        post("/containers/{id*}/wait", cluster::containers::forward_container),
-        post("/containers/{id*}/attach", cluster::containers::forward_container),
-        post("/containers/{id*}/resize", cluster::containers::forward_container),
-        post("/containers/{id*}/exec", cluster::containers::forward_container),
-        get("/containers/{id*}/logs", cluster::containers::forward_container),
-        get("/containers/{id*}/top", cluster::containers::forward_container).for_admins(),
-        get("/containers/{id*}/stats", cluster::containers::forward_container),
-        get("/containers/{id*}/changes", cluster::containers::forward_container),
-        get("/containers/{id*}/export", cluster::containers::forward_container).for_admins(),
-        get("/containers/{id*}/archive", cluster::containers::forward_container).for_admins(),
-        head("/containers/{id*}/archive", cluster::containers::forward_container).for_admins(),
-        put("/containers/{id*}/archive", cluster::containers::forward_container),
+        post(
+            "/containers/{id*}/start",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/stop",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/restart",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/kill",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/pause",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/unpause",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/update",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/wait",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/attach",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/resize",
+            cluster::containers::forward_container,
+        ),
+        post(
+            "/containers/{id*}/exec",
+            cluster::containers::forward_container,
+        ),
+        get(
+            "/containers/{id*}/logs",
+            cluster::containers::forward_container,
+        ),
+        get(
+            "/containers/{id*}/top",
+            cluster::containers::forward_container,
+        )
+        .for_admins(),
+        get(
+            "/containers/{id*}/stats",
+            cluster::containers::forward_container,
+        ),
+        get(
+            "/containers/{id*}/changes",
+            cluster::containers::forward_container,
+        ),
+        get(
+            "/containers/{id*}/export",
+            cluster::containers::forward_container,
+        )
+        .for_admins(),
+        get(
+            "/containers/{id*}/archive",
+            cluster::containers::forward_container,
+        )
+        .for_admins(),
+        head(
+            "/containers/{id*}/archive",
+            cluster::containers::forward_container,
+        )
+        .for_admins(),
+        put(
+            "/containers/{id*}/archive",
+            cluster::containers::forward_container,
+        ),
         post("/exec/{id}/start", cluster::containers::forward_exec),
         post("/exec/{id}/resize", cluster::containers::forward_exec),
         get("/exec/{id}/json", cluster::containers::forward_exec),

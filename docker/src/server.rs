@@ -16,19 +16,19 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
-use swarm_identity::Person;
-use swarm_identity::person::Need;
+use swarm_identity::Principal;
+use swarm_identity::principal::Permission;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::Api;
-use crate::response::{ApiResponse, ApiError, ApiResult};
-use crate::request::{ApiRequest, Query, RequestBody};
 use crate::hijack::Io;
+use crate::request::{ApiRequest, Query, RequestBody};
+use crate::response::{ApiError, ApiResponse, ApiResult};
 use crate::router::{self, Route};
 use crate::swarm::events;
 use crate::version::{ApiVersion, NEWEST};
-use crate::{routes, cache};
+use crate::{cache, routes};
 
 /// Maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS_MAX: usize = 4096;
@@ -42,7 +42,7 @@ pub struct Client {
     stream: Box<dyn Io>,
     gone: Option<BoxFuture<'static, ()>>,
     /// The authenticated user. `None` for a manager, which has already authorized its caller.
-    principal: Option<Arc<Person>>,
+    principal: Option<Arc<Principal>>,
 }
 
 impl fmt::Debug for Client {
@@ -54,7 +54,7 @@ impl fmt::Debug for Client {
 impl Client {
     /// Sets the user whose name and permissions apply to this connection.
     #[must_use]
-    pub fn with_principal(self, principal: Option<Arc<Person>>) -> Self {
+    pub fn with_principal(self, principal: Option<Arc<Principal>>) -> Self {
         Self { principal, ..self }
     }
 
@@ -133,7 +133,11 @@ async fn accept(
 
 async fn serve_client(client: Client, api: Arc<Api>, routes: Arc<[Route]>) {
     let service = service_fn(move |request| {
-        let (api, routes, principal) = (Arc::clone(&api), Arc::clone(&routes), client.principal.clone());
+        let (api, routes, principal) = (
+            Arc::clone(&api),
+            Arc::clone(&routes),
+            client.principal.clone(),
+        );
         async move { Ok::<_, Infallible>(respond(request, api, &routes, principal).await) }
     });
     let serving = http1::Builder::new()
@@ -161,7 +165,7 @@ async fn respond(
     request: Request<Incoming>,
     api: Arc<Api>,
     routes: &[Route],
-    principal: Option<Arc<Person>>,
+    principal: Option<Arc<Principal>>,
 ) -> ApiResponse {
     let version = api.version().to_owned();
     let mut response = match dispatch(request, api, routes, principal).await {
@@ -185,7 +189,7 @@ async fn dispatch(
     mut request: Request<Incoming>,
     api: Arc<Api>,
     routes: &[Route],
-    principal: Option<Arc<Person>>,
+    principal: Option<Arc<Principal>>,
 ) -> ApiResult {
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let path = path.into_owned();
@@ -219,7 +223,7 @@ async fn dispatch(
         body: RequestBody::new(body),
         upgrade,
     };
-    match route.is_cached && principal.is_none_or(|principal| principal.has(Need::ReadAll)) {
+    match route.is_cached && principal.is_none_or(|principal| principal.has(Permission::ReadAll)) {
         true => cache::respond(route, req).await,
         false => route.call(req).await,
     }
@@ -228,7 +232,7 @@ async fn dispatch(
 /// Authorizes and audits a request. Returns an `Api` that acts as `principal`.
 fn authorize(
     api: &Api,
-    principal: &Arc<Person>,
+    principal: &Arc<Principal>,
     route: &Route,
     method: &Method,
     path: &str,
@@ -238,15 +242,15 @@ fn authorize(
         principal.log(&format!("{what}: refused"));
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     }
-    if !method.is_safe() || route.need == Need::Admin {
+    if !method.is_safe() || route.need == Permission::Admin {
         principal.log(&what);
     }
     Ok(api.for_principal(
         principal,
         principal.has(if method.is_safe() {
-            Need::ReadAll
+            Permission::ReadAll
         } else {
-            Need::Admin
+            Permission::Admin
         }),
     ))
 }

@@ -1,6 +1,5 @@
 //! Swarm-mode endpoints, which are served through the managers' API.
 
-pub mod unsupported;
 pub mod cluster;
 pub mod events;
 pub mod extra;
@@ -12,6 +11,7 @@ pub mod nodes;
 pub mod read;
 pub mod services;
 pub mod tasks;
+pub mod unsupported;
 pub mod write;
 
 use base64::Engine as _;
@@ -21,8 +21,8 @@ use http::HeaderMap;
 use serde::Deserialize;
 use swarm_proto::v1::{NodeAvailability, RegistryAuth};
 
-use crate::response::ApiError;
 use crate::request::read;
+use crate::response::ApiError;
 
 /// Base64url with optional padding, since clients differ.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -47,7 +47,8 @@ pub fn registry_auth(headers: &HeaderMap) -> Result<Option<RegistryAuth>, ApiErr
         return Ok(None);
     };
     // The error must not include the value, which is a secret.
-    let wrong = || ApiError::bad_request("invalid X-Registry-Auth header: it must be JSON in base64url");
+    let wrong =
+        || ApiError::bad_request("invalid X-Registry-Auth header: it must be JSON in base64url");
     let value = BASE64.decode(header.as_bytes()).map_err(|_| wrong())?;
     if value.is_empty() {
         return Ok(None);
@@ -68,7 +69,9 @@ fn availability(text: &str) -> Result<NodeAvailability, ApiError> {
         "" | "active" => Ok(NodeAvailability::Active),
         "pause" => Ok(NodeAvailability::Pause),
         "drain" => Ok(NodeAvailability::Drain),
-        _ => Err(ApiError::bad_request(format!("invalid Availability: {text:?}"))),
+        _ => Err(ApiError::bad_request(format!(
+            "invalid Availability: {text:?}"
+        ))),
     }
 }
 

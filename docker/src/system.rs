@@ -14,12 +14,12 @@ use swarm_proto::v1::{
 };
 
 use crate::Api;
-use crate::response::{ApiError, ApiResult, ok, full};
-use crate::request::ApiRequest;
 use crate::fields::Fields;
 use crate::node::containers::network_names;
 use crate::node::warnings::log_drivers;
 use crate::node::{self, images, show, volumes};
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, full, ok};
 use crate::swarm::{cluster, registry_auth};
 use crate::version::{NEWEST, OLDEST};
 

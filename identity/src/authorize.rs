@@ -464,10 +464,13 @@ impl<S> Authorize<S> {
             }
         }
         if let Some(principal) = info.and_then(|info| info.principal.as_ref())
-            && let Some(Allowed::ManagerOrLocal(permission) | Allowed::Local(permission)) = allowed(path)
+            && let Some(Allowed::ManagerOrLocal(permission) | Allowed::Local(permission)) =
+                allowed(path)
         {
             let method = path.rsplit('/').next().unwrap_or(path);
-            principal.check(permission, method).map_err(AuthError::Denied)?;
+            principal
+                .check(permission, method)
+                .map_err(AuthError::Denied)?;
             if permission == Admin && !POLLED.contains(&path) {
                 principal.log(path);
             }
@@ -500,7 +503,8 @@ where
             }
             Err(error) => {
                 let from = info.and_then(|info| info.remote_addr);
-                let principal = info.and_then(|info| Some(info.principal.as_ref()?.author.from.clone()));
+                let principal =
+                    info.and_then(|info| Some(info.principal.as_ref()?.author.from.clone()));
                 let from = from
                     .map(|addr| addr.to_string())
                     .or(principal)

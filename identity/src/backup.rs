@@ -25,7 +25,9 @@ pub enum BackupError {
     #[error("this is not a backup of a swarm, or it was written by a newer version")]
     Foreign,
     /// Decryption failed. A wrong passphrase cannot be distinguished from a damaged file.
-    #[error("cannot decrypt the backup: the passphrase is wrong, or the file is damaged or truncated")]
+    #[error(
+        "cannot decrypt the backup: the passphrase is wrong, or the file is damaged or truncated"
+    )]
     Sealed,
 }
 

@@ -218,9 +218,15 @@ pub fn chain_from_pem(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, CertEr
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| CertError::malformed("certificate", error))?;
     match chain.len() {
-        0 => Err(CertError::malformed("certificate", "no certificate found in the PEM data")),
+        0 => Err(CertError::malformed(
+            "certificate",
+            "no certificate found in the PEM data",
+        )),
         1..=8 => Ok(chain),
-        _ => Err(CertError::malformed("certificate", "the chain has more than 8 certificates")),
+        _ => Err(CertError::malformed(
+            "certificate",
+            "the chain has more than 8 certificates",
+        )),
     }
 }
 

@@ -110,7 +110,9 @@ impl RootCa {
         now: SystemTime,
     ) -> Result<String, CaError> {
         if let Some(name) = names.iter().find(|name| !is_server_name(name)) {
-            return Err(CaError::Request(format!("{name:?} is not a valid host name")));
+            return Err(CaError::Request(format!(
+                "{name:?} is not a valid host name"
+            )));
         }
         let mut params = named_params([cluster, ROLE_DOCKER, node], names, life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

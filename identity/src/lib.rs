@@ -31,7 +31,7 @@ mod verify;
 mod testing;
 
 pub use authorize::{
-    Allowed, AuthorizeLayer, Check, AuthError, TABLE, authorize, is_removed, removed,
+    Allowed, AuthError, AuthorizeLayer, Check, TABLE, authorize, is_removed, removed,
 };
 pub use ca::{CaError, NewKey, RootCa, RootDigest};
 pub use caller::{Caller, ConnectionInfo, PeerIdentity, principal_of, remote_addr};

@@ -22,13 +22,19 @@ pub(crate) fn format_duration(span: Duration) -> String {
 /// Formats the time elapsed as " for 4 min". Returns an empty string if `since` is unknown.
 pub(crate) fn for_duration(since: Option<&Timestamp>, now: Duration) -> String {
     since.map_or_else(String::new, |since| {
-        format!(" for {}", format_duration(now.saturating_sub(since_epoch(since))))
+        format!(
+            " for {}",
+            format_duration(now.saturating_sub(since_epoch(since)))
+        )
     })
 }
 
 /// Formats a past time relative to `now`: "4 min ago".
 pub(crate) fn ago(at: &Timestamp, now: Duration) -> String {
-    format!("{} ago", format_duration(now.saturating_sub(since_epoch(at))))
+    format!(
+        "{} ago",
+        format_duration(now.saturating_sub(since_epoch(at)))
+    )
 }
 
 /// Formats a count with a singular or plural noun: "1 task", "3 tasks".

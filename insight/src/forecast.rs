@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use swarm_manager::dry_run::{DryRun, healthy_agent};
 use swarm_manager::orchestrator::view::{availability, is_lost, is_wanted};
-use swarm_manager::rehearsal::{Rehearsal, without_trouble};
 use swarm_proto::level::LEVEL;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
@@ -123,9 +123,9 @@ pub fn forecast(
             "cannot simulate {tasks} tasks: whatif simulates at most {TASKS_MAX}"
         ));
     }
-    let mut rehearsal = Rehearsal::new(state.clone(), now);
+    let mut rehearsal = DryRun::new(state.clone(), now);
     // Finish work that is already in progress, so that it does not count as an effect.
-    rehearsal.settle_for(SPAN, &without_trouble)?;
+    rehearsal.settle_for(SPAN, &healthy_agent)?;
     let before = slots(rehearsal.state());
     let lost = changes.iter().filter_map(|change| match change {
         Change::Down(id) => Some(id.as_str()),
@@ -137,7 +137,7 @@ pub fn forecast(
         rehearsal.write([action])?;
     }
     if quorum.is_none() {
-        rehearsal.settle_for(SPAN, &without_trouble)?;
+        rehearsal.settle_for(SPAN, &healthy_agent)?;
     }
     let after = rehearsal.state();
     Ok(ForecastResponse {
@@ -248,7 +248,10 @@ fn action(state: &State, change: &Change, at: usize) -> Result<StoreAction, Stri
             if let Some(replicas) = replicas {
                 let mode = spec.mode.and_then(|mode| mode.mode);
                 if !matches!(mode, None | Some(Mode::Replicated(_))) {
-                    return Err(format!("service {} is not a replicated service", service.name()));
+                    return Err(format!(
+                        "service {} is not a replicated service",
+                        service.name()
+                    ));
                 }
                 spec.mode = Some(ServiceMode {
                     mode: Some(Mode::Replicated(ReplicatedMode {
@@ -333,9 +336,18 @@ fn single_point_of_failure(host: &str, stuck: &[&TaskForecast]) -> Option<String
         causes.push(format!("volumes of {}", names(&pinned)));
     }
     if let Some(first) = others.first() {
-        causes.push(format!("{} could not move: {}", names(&others), first.waits));
+        causes.push(format!(
+            "{} could not move: {}",
+            names(&others),
+            first.waits
+        ));
     }
-    (!causes.is_empty()).then(|| format!("{host} is a single point of failure ({})", causes.join("; ")))
+    (!causes.is_empty()).then(|| {
+        format!(
+            "{host} is a single point of failure ({})",
+            causes.join("; ")
+        )
+    })
 }
 
 #[cfg(test)]
@@ -378,8 +390,8 @@ mod tests {
         let made = [create(cluster("c"))].into_iter().chain(nodes);
         let made = made.chain([create(web)]);
         let state = State::default().apply(1, &transaction(made)).unwrap().state;
-        let mut rehearsal = Rehearsal::new(state, NOW);
-        rehearsal.settle(&without_trouble).unwrap();
+        let mut rehearsal = DryRun::new(state, NOW);
+        rehearsal.settle(&healthy_agent).unwrap();
         rehearsal.state().clone()
     }
 

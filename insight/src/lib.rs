@@ -4,14 +4,14 @@
 //! [`forecast`] are pure. [`InsightService`] implements the `Insight` API, and queries managers and
 //! nodes through [`ClusterAccess`].
 
-pub mod metrics;
+mod display;
 pub mod forecast;
 pub mod journal;
+pub mod metrics;
 mod paths;
 pub mod report;
 mod service;
 pub mod why;
-mod display;
 
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::Status;
 
-use crate::{why, display};
+use crate::{display, why};
 
 /// Maximum number of task pairs in one check.
 const PAIRS_MAX: usize = 64;
@@ -104,7 +104,7 @@ fn policy(network: &Network, from: &str, to: &str, port: u16) -> Option<Hop> {
         },
     );
     Some(match rules.is_empty() {
-        false => HopKind::Policy.well(format!("allowed by {}", rules.join(", "))),
+        false => HopKind::Policy.healthy(format!("allowed by {}", rules.join(", "))),
         true => HopKind::Policy.broken(
             format!("no rule of network {name} allows {wanted}"),
             format!("`swarm network update --allow '{wanted}' {name}`"),
@@ -130,7 +130,10 @@ impl<'a> Plan<'a> {
         }
         let port = u16::try_from(request.port)
             .map_err(|_| Status::invalid_argument("the port must be between 1 and 65535"))?;
-        let (callers, called) = (running_tasks(state, &request.from)?, running_tasks(state, &request.to)?);
+        let (callers, called) = (
+            running_tasks(state, &request.from)?,
+            running_tasks(state, &request.to)?,
+        );
         // Order the pairs so that every task is tested once before any is tested twice.
         let count = callers.len() * called.len();
         let longer = callers.len().max(called.len());
@@ -144,7 +147,8 @@ impl<'a> Plan<'a> {
                 called[at % longer],
             ),
         });
-        let mut pairs = pairs.filter_map(|(from, to)| Some((from, to, shared_network(state, from, to)?)));
+        let mut pairs =
+            pairs.filter_map(|(from, to)| Some((from, to, shared_network(state, from, to)?)));
         for (from, to, network) in pairs.by_ref().take(PAIRS_MAX) {
             plan.add(state, from, to, network, port);
         }
@@ -216,9 +220,15 @@ impl<'a> Plan<'a> {
             .map(|pair| pair.conclude(state, results))
             .collect();
         if self.pairs.is_empty() {
-            paths.extend(self.nodes.keys().map(|node| CheckedPath {
-                title: format!("node {}", display::host(state, node)),
-                hops: [reported_hops(state, results, node, None), problems(state, node)].concat(),
+            paths.extend(self.nodes.keys().map(|node| {
+                CheckedPath {
+                    title: format!("node {}", display::host(state, node)),
+                    hops: [
+                        reported_hops(state, results, node, None),
+                        problems(state, node),
+                    ]
+                    .concat(),
+                }
             }));
         }
         paths.sort_by(|a, b| a.title.cmp(&b.title));
@@ -257,7 +267,12 @@ fn problems(state: &State, node: &str) -> Vec<Hop> {
 }
 
 /// Returns the hops that a node reported for itself and, optionally, for one of its trials.
-fn reported_hops(state: &State, results: &NodeResults, node: &str, trial: Option<usize>) -> Vec<Hop> {
+fn reported_hops(
+    state: &State,
+    results: &NodeResults,
+    node: &str,
+    trial: Option<usize>,
+) -> Vec<Hop> {
     let host = display::host(state, node);
     let hops = match &results[node] {
         Ok(response) => {
@@ -316,11 +331,11 @@ impl Pair<'_> {
                 )
             });
             hops.extend(is_sound.then(|| {
-                HopKind::Forwarding.well(
+                HopKind::Forwarding.healthy(
                     "links, addresses, routes and forwarding entries match the endpoint table at both ends",
                 )
             }));
-            hops.extend(is_plain.then(|| HopKind::Encryption.well("none")));
+            hops.extend(is_plain.then(|| HopKind::Encryption.healthy("none")));
         }
         hops.extend(self.policy.clone());
         let end = |task: &Task| {

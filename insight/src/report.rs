@@ -13,8 +13,8 @@ use swarm_proto::v1::{
 };
 use swarm_store::{Member, is_older_than};
 
-use crate::why::{self, Replica, View, service_health};
 use crate::display::{self, format_duration};
+use crate::why::{self, Replica, View, service_health};
 
 /// Usage of a disk or address pool, in percent, at which a warning is reported.
 const WARNING_PERCENT: u128 = 80;
@@ -156,8 +156,7 @@ fn managers(view: &View<'_>, facts: &Facts, found: &mut Findings) {
         let spare = left.saturating_sub(voters.len() / 2 + 1);
         let text = match spare {
             0 => {
-                "unreachable from the leader: losing one more manager would break quorum"
-                    .to_owned()
+                "unreachable from the leader: losing one more manager would break quorum".to_owned()
             }
             spare => format!("unreachable from the leader: quorum survives losing {spare} more"),
         };
@@ -179,7 +178,7 @@ fn operations(view: &View<'_>, facts: &Facts, found: &mut Findings) {
         found.add(
             Severity::Error,
             "swarm".to_owned(),
-            swarm_manager::adoption::GATHERING,
+            swarm_manager::ca::GATHERING,
             "`swarm recover`",
         );
     }
@@ -221,7 +220,9 @@ fn services(view: &View<'_>, found: &mut Findings) -> usize {
             found.add(Severity::Error, subject.clone(), &reason.message, &why);
         }
         if let Some(Replica {
-            name: task, state: current_state, ..
+            name: task,
+            state: current_state,
+            ..
         }) = health.worst()
         {
             let severity = match current_state.runs {
@@ -276,8 +277,9 @@ fn nodes(view: &View<'_>, facts: &Facts, found: &mut Findings) {
             NodeAvailability::Drain => "drained: it gets no tasks",
         };
         if !availability.is_empty() {
-            let advice =
-                format!("`swarm node update --availability active {name}` when maintenance is finished");
+            let advice = format!(
+                "`swarm node update --availability active {name}` when maintenance is finished"
+            );
             found.add(Severity::Note, subject.clone(), availability, advice);
         }
         for problem in &known.problems {
@@ -350,7 +352,10 @@ fn hosts(view: &View<'_>, subject: &str, host: &HostFacts, found: &mut Findings)
         } else {
             "behind"
         };
-        let text = format!("its clock is {} {way} this manager's", format_duration(host.clock_skew));
+        let text = format!(
+            "its clock is {} {way} this manager's",
+            format_duration(host.clock_skew)
+        );
         found.add(
             Severity::Warning,
             subject(),
@@ -493,7 +498,10 @@ fn certificates(view: &View<'_>, found: &mut Findings) {
             .unwrap_or_default();
         let left = ends.saturating_sub(view.now);
         if left < ROOT_CERT_NOTICE {
-            let text = format!("expires in {}, after which nodes cannot authenticate each other", format_duration(left));
+            let text = format!(
+                "expires in {}, after which nodes cannot authenticate each other",
+                format_duration(left)
+            );
             found.add(Severity::Error, "root certificate".to_owned(), text, "");
         }
     }

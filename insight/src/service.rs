@@ -23,7 +23,7 @@ use crate::journal::{entry, past};
 use crate::paths::Plan;
 use crate::report::{Facts, HostFacts, Hosts, report};
 use crate::why::{self, Explained, View};
-use crate::{QueryContext, ClusterAccess, display};
+use crate::{ClusterAccess, QueryContext, display};
 
 /// Timeout for reaching the leader. After it, responses use this manager's local state.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +71,7 @@ impl<P: ClusterAccess> InsightService<P> {
         let context = self.access.context().await?;
         let consensus = &context.consensus;
         if let Ok(Ok(state)) = timeout(LEADER_TIMEOUT, consensus.read()).await
-            && let Ok(Ok(members)) = timeout(LEADER_TIMEOUT, consensus.members_heard()).await
+            && let Ok(Ok(members)) = timeout(LEADER_TIMEOUT, consensus.members_from_leader()).await
         {
             return Ok(Snapshot {
                 state,
@@ -100,8 +100,12 @@ impl<P: ClusterAccess> InsightService<P> {
 
     /// Adds the failed task's last log lines to the explanation.
     async fn add_lines(&self, explained: &mut Explained) {
-        let Some(log_source) = &explained.log_source else { return };
-        let queries = self.access.last_lines(&log_source.node_id, &log_source.task_id, LINES);
+        let Some(log_source) = &explained.log_source else {
+            return;
+        };
+        let queries = self
+            .access
+            .last_lines(&log_source.node_id, &log_source.task_id, LINES);
         let lines = match timeout(NODE_TIMEOUT, queries).await {
             Ok(Ok(lines)) => lines,
             // The log may be unavailable if its node is down; the rest is still useful.
@@ -138,7 +142,10 @@ pub async fn query_hosts(access: &dyn ClusterAccess, state: &State, clock: &Cloc
         let result = match timeout(NODE_TIMEOUT, access.info(&id)).await {
             Ok(Ok(info)) => Ok(HostFacts::of(info, begun, clock())),
             Ok(Err(reason)) => Err(reason),
-            Err(_) => Err(format!("no response within {}", display::format_duration(NODE_TIMEOUT))),
+            Err(_) => Err(format!(
+                "no response within {}",
+                display::format_duration(NODE_TIMEOUT)
+            )),
         };
         (id, result)
     });
@@ -173,7 +180,8 @@ fn check_spare_manager(state: &State, facts: &Facts) -> Result<(), String> {
         return Err(facts.outdated.clone());
     }
     let voters = facts.members.iter().filter(|member| member.voter);
-    let (here, unreachable): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| member.reachable);
+    let (here, unreachable): (Vec<&Member>, Vec<&Member>) =
+        voters.partition(|member| member.reachable);
     let needed = (here.len() + unreachable.len()) / 2 + 1;
     match unreachable.first() {
         Some(unreachable) if here.len() <= needed => Err(format!(
@@ -219,7 +227,9 @@ fn changes(state: &State, request: &ForecastRequest) -> Result<Vec<Change>, Stat
     }
     for new in &request.add {
         if new.count > 100 {
-            return Err(Status::invalid_argument("whatif simulates at most 100 new nodes"));
+            return Err(Status::invalid_argument(
+                "whatif simulates at most 100 new nodes",
+            ));
         }
         let resources = new.resources.unwrap_or_default();
         changes.extend((0..new.count).map(|_| Change::Add(resources)));
@@ -316,17 +326,14 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
         let snapshot = self.snapshot().await?;
         let (state, now) = (Arc::clone(&snapshot.state), (self.clock)());
         let explained = compute(move || {
-            let (kind, id) = why::resolve(&state, request.kind(), &request.r#ref)
-                .map_err(|error| {
+            let (kind, id) =
+                why::resolve(&state, request.kind(), &request.r#ref).map_err(|error| {
                     let hint = suggestion(&state, &request.r#ref);
                     Status::not_found(format!("{error}{hint}"))
                 })?;
             let refused = || {
                 let kinds = "only services, tasks, nodes and networks are supported";
-                Status::invalid_argument(format!(
-                    "cannot explain a {}: {kinds}",
-                    kind.word()
-                ))
+                Status::invalid_argument(format!("cannot explain a {}: {kinds}", kind.word()))
             };
             why::explain(&View::new(&state, now), kind, &id).ok_or_else(refused)
         });
@@ -337,8 +344,12 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             // No other problem can be fixed until the managers have a leader.
             explanation.well = false;
             explanation.code = why::QUORUM_LOST.to_owned();
-            explanation.summary = format!("{}; last known state: {}", snapshot.outdated, explanation.summary);
-            explanation.advice
+            explanation.summary = format!(
+                "{}; last known state: {}",
+                snapshot.outdated, explanation.summary
+            );
+            explanation
+                .advice
                 .insert(0, why::advice_for(why::QUORUM_LOST, "", ""));
             explanation.outdated = snapshot.outdated;
         }
@@ -374,7 +385,10 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             (
                 node,
                 result.unwrap_or_else(|_| {
-                    Err(format!("no response within {}", display::format_duration(CHECK_TIMEOUT)))
+                    Err(format!(
+                        "no response within {}",
+                        display::format_duration(CHECK_TIMEOUT)
+                    ))
                 }),
             )
         });
@@ -471,7 +485,9 @@ impl<P: ClusterAccess> Insight for InsightService<P> {
             .as_ref()
             .map_or_else(|| (self.clock)(), since_epoch);
         if to < from {
-            return Err(Status::invalid_argument("the end time is before the start time"));
+            return Err(Status::invalid_argument(
+                "the end time is before the start time",
+            ));
         }
         let kinds: Vec<ObjectKind> = match request.kinds.is_empty() {
             true => swarm_proto::KINDS

@@ -14,7 +14,7 @@ use swarm_identity::RootDigest;
 use swarm_identity::identity::trust::may_be_later_epoch;
 use swarm_proto::names::{is_attachment, task_short_name};
 use swarm_proto::network::Driver;
-use swarm_proto::privileges::over_node;
+use swarm_proto::privileges::host_privilege;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::{
     Cluster, EndpointEntry, FileSpec, GlobalMode, HeldNetwork, Holdings, LogDriver, Network,
@@ -88,7 +88,9 @@ pub fn adopt(
     for name in &excluded.services {
         let mut tasks = holdings.iter().flat_map(|held| &held.tasks);
         if !tasks.any(|task| is_of_service(task, name)) {
-            return Err(format!("cannot exclude service {name:?}: no node has submitted it"));
+            return Err(format!(
+                "cannot exclude service {name:?}: no node has submitted it"
+            ));
         }
     }
     let mut ignored = BTreeSet::new();
@@ -98,7 +100,9 @@ pub fn adopt(
             .extract_if(.., |source| is_named(source.admitted))
             .collect();
         if matched.is_empty() {
-            return Err(format!("cannot exclude node {name:?}: it has not submitted its inventory"));
+            return Err(format!(
+                "cannot exclude node {name:?}: it has not submitted its inventory"
+            ));
         }
         ignored.extend(
             matched
@@ -615,7 +619,7 @@ impl Adoption {
         };
         let opens_volumes = task.slot == 0
             && swarm_proto::volumes::sources(&service_spec(task, 1)).any(is_unclaimed);
-        let privilege = over_node(spec)
+        let privilege = host_privilege(spec)
             .or(opens_volumes.then_some("an admin's access to named volumes"))
             .or(is_on_lan.then_some("a macvlan or routed network"))
             .or(is_logged_remotely.then_some("a log address"));

@@ -153,10 +153,14 @@ impl CaService {
             }
             (true, "") => return Err(Status::failed_precondition(GATHERING)),
             (true, id) if id == self.node_id.as_str() => {
-                return Err(Status::permission_denied("the former node ID is the ID of this manager"));
+                return Err(Status::permission_denied(
+                    "the former node ID is the ID of this manager",
+                ));
             }
             (true, _) if request.claim.len() != CLAIM_LEN => {
-                return Err(Status::invalid_argument("a former node ID requires a valid claim"));
+                return Err(Status::invalid_argument(
+                    "a former node ID requires a valid claim",
+                ));
             }
             (true, id) => match state.node(id) {
                 None => (id.into(), NodeRole::Worker),
@@ -214,7 +218,7 @@ impl CaService {
 #[must_use]
 pub fn admission(store: Arc<Store>) -> Check {
     Arc::new(move |peer: &PeerIdentity| {
-        let standing = (store.state()).standing(&peer.node_id, peer.role, peer.as_of);
+        let standing = (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
         standing.ok_or_else(|| format!("node {} was removed from the cluster", peer.node_id))
     })
 }
@@ -335,8 +339,8 @@ impl Ca for CaService {
         }
         let state = self.consensus.read().await.map_err(read_status)?;
         let cluster = state.cluster().ok_or_else(no_cluster)?;
-        let (refused, names) =
-            (request.names.into_iter()).partition(|name| belongs_to_other_node(name, &peer.node_id, &state));
+        let (refused, names) = (request.names.into_iter())
+            .partition(|name| belongs_to_other_node(name, &peer.node_id, &state));
         let chain = root_of(cluster)?
             .sign_server(
                 &request.csr_pem,

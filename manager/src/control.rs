@@ -7,6 +7,7 @@
 //! connection. Access to methods is checked earlier, by the connection's certificate; access to
 //! objects is checked in [`rights`].
 
+mod agent_api;
 mod attachment;
 mod client_certificate;
 mod cluster;
@@ -16,7 +17,6 @@ mod files;
 mod filter;
 mod network;
 mod node;
-mod agent_api;
 mod page;
 mod ports;
 pub(crate) mod privileges;
@@ -42,7 +42,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
 use prost::Message;
-use swarm_identity::{Caller, Person, person_of};
+use swarm_identity::{Caller, Principal, principal_of};
 use swarm_proto::NodeId;
 use swarm_proto::v1::attachments_server::AttachmentsServer;
 use swarm_proto::v1::control_server::{Control as ControlApi, ControlServer};
@@ -92,7 +92,7 @@ pub struct Control {
     user_watches: swarm_identity::admission::Quota,
     transfers: Arc<Transfers>,
     /// The calling user; `None` for an agent.
-    principal: Option<Arc<Person>>,
+    principal: Option<Arc<Principal>>,
     /// Whether reads omit objects outside the user's limits.
     hides: bool,
 }
@@ -151,7 +151,7 @@ impl Control {
     /// rights and records the caller as its author.
     fn changed_by<T>(&self, request: &Request<T>) -> Self {
         Self {
-            principal: Some(person_of(request)),
+            principal: Some(principal_of(request)),
             ..self.clone()
         }
     }
@@ -776,7 +776,7 @@ impl ControlApi for Control {
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = Caller::of(&request).peer().cloned();
-        let principal = person_of(&request);
+        let principal = principal_of(&request);
         let control = self.changed_by(&request);
         let messages = rights::watched(control.watch(request.into_inner()).await?, principal);
         Ok(Response::new(match caller {

@@ -32,7 +32,7 @@ use crate::leader::LeaderLoop;
 pub use assignments::{
     Advance, CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables, messages,
 };
-pub use liveness::{Connect, Verdict, LeaderContact, Liveness, Tracker, heartbeat_period};
+pub use liveness::{Connect, LeaderContact, Liveness, Tracker, Verdict, heartbeat_period};
 pub use relay::Relay;
 pub use session::Sessions;
 
@@ -72,7 +72,8 @@ impl Dispatcher {
             cancel.clone(),
         );
         let liveness = Liveness::new(consensus.clone(), node_id.clone(), connect);
-        let (hub, hub_loop) = hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());
+        let (hub, hub_loop) =
+            hub::hub(consensus.clone(), liveness.leader_contact(), cancel.clone());
         let (intake, intake_loop) =
             intake::intake(consensus.clone(), node_id, clock, cancel.clone());
         let mut loops = JoinSet::new();

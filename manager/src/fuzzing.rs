@@ -87,7 +87,7 @@ pub fn control_requests(mut data: &[u8]) -> State {
         NodeId::from("w1"),
         Arc::new(|| Duration::from_secs(1_000_000)),
         CancellationToken::new(),
-        swarm_raft::Threads::Callers,
+        swarm_raft::Threads::CallerRuntime,
     );
     runtime(async {
         for _ in 0..REQUESTS {

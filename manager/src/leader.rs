@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use prost::Message;
 use swarm_proto::NodeId;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::{StoreAction, Transaction, rejection, store_action};
 use swarm_store::store::Change;
 use swarm_store::{Consensus, Event, ProposeError, State, Watch, WatchError};
@@ -112,7 +112,7 @@ impl LoopContext {
                 actions,
                 proposed_at: Some(timestamp(self.now())),
                 proposer: self.node_id.as_str().to_owned(),
-                term: match Bug::LoopsGoOn.is_back() {
+                term: match Bug::LoopsGoOn.enabled() {
                     true => 0,
                     false => self.term,
                 },
@@ -386,7 +386,7 @@ async fn watch_leadership(
             changed = changed => changed.is_err(),
         };
         if let Some(running) = running {
-            if Bug::LoopsGoOn.is_back() && !closed && !cancel.is_cancelled() {
+            if Bug::LoopsGoOn.enabled() && !closed && !cancel.is_cancelled() {
                 going_on.push(running);
                 continue;
             }

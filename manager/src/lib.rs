@@ -9,15 +9,15 @@ pub mod ca;
 pub mod clock;
 pub mod control;
 pub mod dispatcher;
+pub mod dry_run;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 pub mod leader;
 pub mod orchestrator;
-pub mod dry_run;
 pub mod scheduler;
-mod timing;
 #[cfg(test)]
 mod test_cluster;
+mod timing;
 
 use std::sync::Arc;
 

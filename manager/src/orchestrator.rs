@@ -23,16 +23,16 @@ mod dependencies;
 mod dirty;
 mod enforcer;
 mod global;
-pub(crate) mod subnet_growth;
 mod job;
 mod moves;
+pub mod node_down;
 mod reaper;
 mod replicated;
 mod restart;
 pub mod roles;
 pub(crate) mod run;
-pub mod node_down;
 mod slot;
+pub(crate) mod subnet_growth;
 mod update;
 pub mod view;
 

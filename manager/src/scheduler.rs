@@ -9,17 +9,17 @@ pub mod constraint;
 mod explain;
 mod filter;
 mod generic;
-mod volume_affinity;
 mod load;
 mod placement;
 pub(crate) mod rebalance;
 pub(crate) mod run;
 mod spread;
+mod volume_affinity;
 
 pub use filter::platform_fits;
-pub(crate) use volume_affinity::VolumeAffinity;
 pub use placement::Scheduler;
 pub use spread::{Spread, SpreadError};
+pub(crate) use volume_affinity::VolumeAffinity;
 
 #[cfg(test)]
 mod tests;

@@ -10,8 +10,8 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use swarm_store::testing;
 
-use crate::leader::ActionGroup;
 use crate::dry_run::{DryRun, healthy_agent};
+use crate::leader::ActionGroup;
 
 /// Tasks with this image fail as soon as they start.
 pub(crate) const BAD_IMAGE: &str = "bad";

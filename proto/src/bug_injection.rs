@@ -221,10 +221,7 @@ mod tests {
     fn bugs_have_unique_names_and_only_one_is_enabled() {
         assert!(ALL.len() >= 18);
         for info in ALL {
-            assert_eq!(
-                by_name(info.name).map(|found| found.bug),
-                Some(info.bug)
-            );
+            assert_eq!(by_name(info.name).map(|found| found.bug), Some(info.bug));
             enable(info.bug);
             assert_eq!(ALL.iter().filter(|other| other.bug.enabled()).count(), 1);
         }

@@ -75,7 +75,10 @@ pub fn to_run(task: &Task) -> u32 {
         return 3;
     }
     let second = task.networks.iter().any(|network| network.ingress)
-        || task.spec.as_ref().is_some_and(|spec| has_start_interval(spec))
+        || task
+            .spec
+            .as_ref()
+            .is_some_and(|spec| has_start_interval(spec))
         || ports.into_iter().any(port_needs_level_2);
     if second { 2 } else { 1 }
 }

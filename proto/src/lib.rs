@@ -4,7 +4,9 @@
 //! Touches neither network, disk nor clock.
 
 mod assignments;
+pub mod bug_injection;
 pub mod codec;
+pub mod cron;
 pub mod defaults;
 pub mod errors;
 mod hop;
@@ -15,19 +17,17 @@ pub mod jobs;
 mod kinds;
 pub mod level;
 pub mod log_driver;
-pub mod bug_injection;
 pub mod names;
 pub mod network;
 pub mod policy;
 pub mod privileges;
+mod redaction;
 pub mod replace;
 mod rights;
-mod redaction;
 mod shared;
 pub mod size;
 pub mod task_state;
 pub mod template;
-pub mod cron;
 mod usage;
 pub mod volumes;
 

@@ -73,8 +73,8 @@ impl FromStr for Rule {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let sides = text.split_once("->").or_else(|| text.split_once('→'));
-        let (from, rest) =
-            sides.ok_or("write it as 'web->db:5432', in quotes: the shell treats > as a redirection")?;
+        let (from, rest) = sides
+            .ok_or("write it as 'web->db:5432', in quotes: the shell treats > as a redirection")?;
         let (to, ports) = match rest.trim().split_once(':') {
             Some((to, text)) => (
                 to,

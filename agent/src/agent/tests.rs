@@ -141,7 +141,9 @@ impl Dispatcher for Service {
         if let Some(first) = first {
             manager.send(FromManager::Assignments(first)).await;
         }
-        manager.received.send_modify(|received| received.registered += 1);
+        manager
+            .received
+            .send_modify(|received| received.registered += 1);
         let weak = Arc::downgrade(&manager);
         tokio::spawn(async move {
             while let Some(Ok(message)) = inbox.next().await {
@@ -213,7 +215,7 @@ impl Rig {
         let (_, description) = watch::channel(NodeDescription::default());
         AgentConfig {
             disk: swarm_disk::SystemDisk::shared(),
-            threads: swarm_disk::Threads::Own,
+            threads: swarm_disk::Threads::Dedicated,
             data_dir: self.dir.path().to_owned(),
             node_id: NodeId::from(NODE),
             remotes,
@@ -345,7 +347,9 @@ async fn only_the_container_gets_the_expanded_environment() {
     rig.manager
         .offer(1, vec![network(), Change::Task(templated)]);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     let created = rig.runtime.state().containers["a"].config.spec.env.clone();
     assert_eq!(created, ["A=web", "B=plain"]);
     let view = agent.find_task("a").unwrap();
@@ -361,11 +365,15 @@ async fn removing_the_last_task_removes_its_container_and_network() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     assert_eq!(agent.held_networks().await.len(), 1);
     let stop = set(AssignmentsType::Incremental, 1, 2, vec![shut("a", 1)]);
     rig.manager.send(FromManager::Assignments(stop)).await;
-    rig.manager.received(|h| h.is("a", TaskState::Shutdown)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Shutdown))
+        .await;
     // The address is already free when the managers get the terminal status.
     assert!(rig.dataplane.state().sandboxes.is_empty());
     // The log is kept until the task is gone.
@@ -396,7 +404,9 @@ async fn a_task_waiting_for_its_network_does_not_block_image_collection() {
     let tasks = vec![network(), one("a", 1), Change::Task(waiting)];
     rig.manager.offer(1, tasks);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     rig.runtime.wait_for(|s| s.images.len() == 2).await;
     let gone = vec![Change::RemoveTask("a".to_owned())];
     let gone = set(AssignmentsType::Incremental, 1, 2, gone);
@@ -412,7 +422,9 @@ async fn a_task_is_found_by_id_name_or_service() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     for name in ["web", "web.1", "web.1.a", "a"] {
         assert_eq!(agent.find_task(name).unwrap().task.id, "a", "{name}");
     }
@@ -429,7 +441,9 @@ async fn a_task_is_found_by_id_name_or_service() {
     assert_eq!(refused.to_string(), "task web.1 is not running: shutdown");
     let third = set(AssignmentsType::Incremental, 2, 3, vec![one("c", 3)]);
     rig.manager.send(FromManager::Assignments(third)).await;
-    rig.manager.received(|h| h.is("c", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("c", TaskState::Running))
+        .await;
     let several = agent.find_task("web").unwrap_err().to_string();
     assert!(
         several.ends_with("name one of them: web.2, web.3"),
@@ -509,7 +523,10 @@ async fn a_panic_fails_its_task_with_the_reason_and_no_other() {
     rig.runtime.wait_for(|s| s.containers.len() == 1).await;
     assert!(matches!(state("d"), ContainerState::Running { .. }));
     assert_eq!(rig.runtime.state().starts["d"], 1);
-    let received = rig.manager.received(|h| h.is("d", TaskState::Running)).await;
+    let received = rig
+        .manager
+        .received(|h| h.is("d", TaskState::Running))
+        .await;
     assert!(received.last("d").unwrap().healthy);
 
     let gone = vec![
@@ -614,7 +631,9 @@ async fn unacknowledged_statuses_are_resent() {
     assert!(rig.manager.received.borrow().statuses.is_empty());
     *rig.manager.deaf.lock() = false;
     rig.manager.session.lock().take();
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     agent.stop().await;
 }
 
@@ -692,7 +711,9 @@ async fn a_task_runs_only_once_it_is_healthy_and_fails_when_it_no_longer_is() {
     let why = "not healthy yet: its health check ended with 1: check";
     assert_eq!(received.await.last("a").unwrap().err, why);
     rig.runtime.change(|s| s.exec_exit = 0);
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     rig.runtime.change(|s| s.exec_exit = 1);
     let received = rig.manager.received(|h| h.is("a", TaskState::Failed)).await;
     let last = received.last("a").unwrap();
@@ -712,7 +733,9 @@ async fn a_task_starts_only_when_its_desired_state_is_running() {
     assert!(rig.runtime.state().starts.is_empty());
     let go = set(AssignmentsType::Incremental, 1, 2, vec![one("a", 1)]);
     rig.manager.send(FromManager::Assignments(go)).await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     agent.stop().await;
 }
 
@@ -728,7 +751,9 @@ async fn a_network_that_cannot_be_programmed_holds_back_only_the_acknowledgement
     });
     rig.manager.offer(1, vec![bad, network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     assert!(rig.manager.received.borrow().acks.is_empty());
     rig.dataplane.change(|s| s.broken_networks.clear());
     rig.manager.received(|h| h.acks == [1]).await;
@@ -757,7 +782,9 @@ async fn a_node_that_was_removed_stops_its_tasks_and_can_still_leave() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let mut agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     let session = rig.manager.session.lock().take().unwrap();
     let removed = swarm_identity::removed("node n has been removed from the cluster");
     session.send(Err(removed)).await.unwrap();
@@ -773,7 +800,9 @@ async fn startup_removes_containers_of_unknown_tasks_but_not_standalone_ones() {
     let rig = Rig::new().await;
     rig.manager.offer(1, vec![network(), one("a", 1)]);
     let agent = rig.agent().await;
-    rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+    rig.manager
+        .received(|h| h.is("a", TaskState::Running))
+        .await;
     agent.stop().await;
     rig.runtime.change(|state| {
         let mut own = state.containers["a"].clone();
@@ -799,10 +828,14 @@ async fn killed_at_any_point_every_task_starts_once_and_nothing_is_left_behind()
         rig.fuse.arm(point);
         let life = async {
             let agent = rig.agent().await;
-            rig.manager.received(|h| h.is("a", TaskState::Running)).await;
+            rig.manager
+                .received(|h| h.is("a", TaskState::Running))
+                .await;
             rig.manager.offer(2, vec![network(), shut("a", 1)]);
             rig.manager.session.lock().take();
-            rig.manager.received(|h| h.is("a", TaskState::Shutdown)).await;
+            rig.manager
+                .received(|h| h.is("a", TaskState::Shutdown))
+                .await;
             rig.manager.offer(3, vec![]);
             rig.manager.session.lock().take();
             rig.runtime.wait_for(|s| s.containers.is_empty()).await;

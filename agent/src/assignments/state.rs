@@ -13,8 +13,8 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
-use swarm_proto::level::LEVEL;
 use swarm_proto::bug_injection::Bug;
+use swarm_proto::level::LEVEL;
 use swarm_proto::v1::assignment_change::Change;
 use swarm_proto::v1::{AssignmentChange, Assignments, AssignmentsType, Task};
 use swarm_proto::{ChangesError, NetworkId, NodeId, ServiceId, TaskId};
@@ -53,7 +53,9 @@ pub enum SetError {
         applies_to: u64,
     },
     /// The set is older than the node's revision.
-    #[error("the manager sent stale assignments of revision {offered}; this node is already at {held}")]
+    #[error(
+        "the manager sent stale assignments of revision {offered}; this node is already at {held}"
+    )]
     Stale {
         /// The node's revision.
         held: u64,
@@ -199,7 +201,11 @@ impl Plan {
 ///
 /// # Errors
 /// Fails if the set is stale, leaves a gap or is invalid. The caller must then change nothing.
-pub fn apply(held: &AssignmentState, set: &AssignmentSet, node: &NodeId) -> Result<AssignmentState, SetError> {
+pub fn apply(
+    held: &AssignmentState,
+    set: &AssignmentSet,
+    node: &NodeId,
+) -> Result<AssignmentState, SetError> {
     let checked = !Bug::StaleAssignments.enabled();
     if checked && set.results_in < held.revision {
         return Err(SetError::Stale {
@@ -224,9 +230,7 @@ pub fn apply(held: &AssignmentState, set: &AssignmentSet, node: &NodeId) -> Resu
     let changes = set.changes()?;
     for change in &changes {
         let Some(change) = &change.change else {
-            return Err(SetError::Invalid(
-                "unknown type of change".to_owned(),
-            ));
+            return Err(SetError::Invalid("unknown type of change".to_owned()));
         };
         if !apply_change(&mut next, change, node)? {
             early.push(change);
@@ -265,7 +269,11 @@ fn keep_equal(held: &AssignmentState, next: &mut AssignmentState) {
 }
 
 /// Applies one change. Returns false if it is a row of a network that is not assigned (yet).
-fn apply_change(next: &mut AssignmentState, change: &Change, node: &NodeId) -> Result<bool, SetError> {
+fn apply_change(
+    next: &mut AssignmentState,
+    change: &Change,
+    node: &NodeId,
+) -> Result<bool, SetError> {
     match change {
         Change::Task(task) => {
             check_id("task", &task.id)?;
@@ -333,7 +341,11 @@ fn apply_change(next: &mut AssignmentState, change: &Change, node: &NodeId) -> R
     Ok(true)
 }
 
-fn view_mut<'a>(next: &'a mut AssignmentState, id: &NetworkId, create: bool) -> &'a mut NetworkView {
+fn view_mut<'a>(
+    next: &'a mut AssignmentState,
+    id: &NetworkId,
+    create: bool,
+) -> &'a mut NetworkView {
     if create && !next.networks.contains_key(id) {
         next.networks.insert(id.clone(), Arc::default());
     }

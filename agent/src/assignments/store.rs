@@ -19,7 +19,7 @@ use std::sync::Arc;
 use imbl::ordmap::DiffItem;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
-use swarm_disk::{Changes, Database, DatabaseError, Disk, File, Started, Threads, Tree};
+use swarm_disk::{Changes, Database, DatabaseError, Disk, File, Threads, Tree, WorkerHandle};
 use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{EndpointEntry, Network, ServiceEntry, SessionInfo, Task, TaskStatus};
 use swarm_proto::{NetworkId, ServiceId, TaskId};
@@ -118,14 +118,14 @@ pub struct LocalStore {
 #[derive(Debug)]
 struct Writer {
     queue: Option<mpsc::Sender<Commit>>,
-    worker: Option<Started>,
+    worker: Option<WorkerHandle>,
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
         // The writer drains its queue before it ends. Only a thread can be joined here, not a task.
         drop(self.queue.take());
-        if let Some(Started::Thread(thread)) = self.worker.take()
+        if let Some(WorkerHandle::Thread(thread)) = self.worker.take()
             && thread.join().is_err()
         {
             tracing::error!("the local store's writer panicked");
@@ -478,7 +478,9 @@ async fn open_mark(disk: &dyn Disk, dir: &Path, commits: u64) -> Result<Box<dyn 
             });
         }
     } else if commits > 0 {
-        return Err(corrupt("the file is missing although the database exists".to_owned()));
+        return Err(corrupt(
+            "the file is missing although the database exists".to_owned(),
+        ));
     } else {
         // Created atomically before the first commit; later overwritten in place, within one
         // sector.

@@ -93,7 +93,8 @@ async fn program(
 ) -> (bool, Duration) {
     let current = programmed.borrow().networks.clone();
     let changed = wanted.held.networks.iter().filter(|(id, view)| {
-        current.get(*id)
+        current
+            .get(*id)
             .is_none_or(|current_view| !Arc::ptr_eq(current_view, view))
     });
     let set = join_all(changed.map(|(id, view)| async move {
@@ -164,16 +165,18 @@ mod tests {
         program(1, "a");
         current.wait_for(|state| state.revision == 1).await.unwrap();
         let wait = Duration::from_secs(1);
-        dataplane.change(|state| state.remembered = wait);
+        dataplane.change(|state| state.cache_lifetime = wait);
         let start = Instant::now();
         program(2, "b");
-        current.wait_for(|state| state.networks.len() == 2)
+        current
+            .wait_for(|state| state.networks.len() == 2)
             .await
             .unwrap();
-        dataplane.change(|state| state.remembered = Duration::ZERO);
+        dataplane.change(|state| state.cache_lifetime = Duration::ZERO);
         // Revision 3 needs no delay of its own, but must wait for revision 2.
         program(3, "c");
-        current.wait_for(|state| state.networks.len() == 3)
+        current
+            .wait_for(|state| state.networks.len() == 3)
             .await
             .unwrap();
         assert_eq!(

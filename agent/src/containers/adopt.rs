@@ -36,7 +36,10 @@ pub(crate) async fn adopt(
         sandboxes.extend(sandbox_spec(container)?);
     }
     let bridges = shared.networks.all();
-    let reconciled = shared.dataplane.reconcile_own(bridges, sandboxes).await;
+    let reconciled = shared
+        .dataplane
+        .reconcile_standalone(bridges, sandboxes)
+        .await;
     reconciled.map_err(network_error)?;
     let known: BTreeSet<Owner> = containers.iter().map(owner).collect();
     for (left, state) in found.iter().filter(|(owner, _)| !known.contains(owner)) {

@@ -8,7 +8,7 @@ use super::networks::network_error;
 use super::reattach::reattach;
 use super::request::{Change, UpdateContainer};
 use super::sandbox::{
-    Mode, attachments_of, container_config, link_names, mode, record_sandbox, owner, sandbox_spec,
+    Mode, attachments_of, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
 };
 use super::shared::Shared;
 use super::steps::{attach, linked, runtime_error};
@@ -166,9 +166,10 @@ async fn renew_sandbox(shared: &Shared, container: &mut Container) -> Result<(),
         ..container.clone()
     };
     let config = container_config(&linked, Vec::new(), Ok((&linked, &sandbox)))?;
-    let renewed = shared
-        .runtime
-        .renew_names(&config.owner, config.etc_hosts, config.resolv_conf);
+    let renewed =
+        shared
+            .runtime
+            .update_dns_files(&config.owner, config.etc_hosts, config.resolv_conf);
     renewed.await.map_err(runtime_error)
 }
 

@@ -11,14 +11,14 @@ use swarm_proto::v1::{
 
 use super::driver::begin;
 use super::machine::Machine;
-use super::request::NewContainer;
 use super::registry::view;
+use super::request::NewContainer;
 use super::sandbox::{config_without_network, owner};
 use super::shared::Shared;
 use super::steps::runtime_error;
 use super::{ContainerError, ContainerView, volume_removal};
 use crate::network::bridges;
-use crate::runtime::people::Image;
+use crate::runtime::image_service::Image;
 
 /// Creates the container. Undoes the completed steps if a later one fails.
 pub(crate) async fn create(
@@ -129,7 +129,7 @@ async fn make(
     let config = config_without_network(container, spec);
     shared
         .runtime
-        .lay_out(&config)
+        .create_rootfs(&config)
         .await
         .map_err(runtime_error)?;
     let mounts = container.spec.as_ref().map_or(&[][..], |spec| &spec.mounts);

@@ -20,12 +20,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::ContainerError;
-use super::pending_request::{Response, PendingRequest};
 use super::change::change;
 use super::health;
 use super::machine::{Action, Event, LifecycleEvent, Machine, RequestId};
-use super::request::Change;
+use super::pending_request::{PendingRequest, Response};
 use super::registry::{Entry, Snapshot};
+use super::request::Change;
 use super::sandbox::{clear_sandbox, owner};
 use super::shared::Shared;
 use super::steps;
@@ -131,10 +131,7 @@ impl Driver {
         let exit =
             stop_container(&*shared.runtime, &self.owner, STOP_GRACE, &shared.cancel).await?;
         if let Err(reason) = caught(steps::release(&shared, &self.owner, &self.id)).await {
-            tracing::error!(
-                reason,
-                "cannot release the container's sandbox and volumes"
-            );
+            tracing::error!(reason, "cannot release the container's sandbox and volumes");
         }
         clear_sandbox(self.machine.networking_mut());
         let (container, now) = (self.machine.container().clone(), SystemTime::now().into());
@@ -168,7 +165,10 @@ impl Driver {
                 self.on(done).await;
             }
         };
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish)
+            .await
+            .is_err()
+        {
             tracing::warn!("steps did not finish before shutdown; the next start resumes them");
         }
     }
@@ -391,7 +391,9 @@ fn emit(shared: &Shared, container: &Container, event: LifecycleEvent) {
     match event {
         LifecycleEvent::Start => shared.emit(container, "start", &[]),
         LifecycleEvent::Restart => shared.emit(container, "restart", &[]),
-        LifecycleEvent::Kill(signal) => shared.emit(container, "kill", &[("signal", signal.to_string())]),
+        LifecycleEvent::Kill(signal) => {
+            shared.emit(container, "kill", &[("signal", signal.to_string())])
+        }
         LifecycleEvent::Oom => shared.emit(container, "oom", &[]),
         LifecycleEvent::Die { code, ran } => {
             let more = [
@@ -403,7 +405,9 @@ fn emit(shared: &Shared, container: &Container, event: LifecycleEvent) {
         LifecycleEvent::Stop => shared.emit(container, "stop", &[]),
         LifecycleEvent::Pause => shared.emit(container, "pause", &[]),
         LifecycleEvent::Unpause => shared.emit(container, "unpause", &[]),
-        LifecycleEvent::Health(health) => shared.emit(container, format!("health_status: {health}"), &[]),
+        LifecycleEvent::Health(health) => {
+            shared.emit(container, format!("health_status: {health}"), &[])
+        }
         LifecycleEvent::Destroy => shared.emit(container, "destroy", &[]),
     }
 }

@@ -1,7 +1,7 @@
 //! [`Containers`], the API for this node's containers, volumes and networks.
 
-mod runtime_ops;
 mod resources;
+mod runtime_ops;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,18 +17,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::adopt::adopt;
-use super::pending_request::PendingRequest;
 use super::create::create;
 use super::events::EventLog;
 use super::execs::Execs;
-use super::store::RecordStore;
-use super::machine::{StopParams, Request};
+use super::machine::{Request, StopParams};
 use super::networks::Networks;
-use super::request::Change;
+use super::pending_request::PendingRequest;
 use super::registry::{Registry, Snapshot};
+use super::request::Change;
 use super::sandbox::stop_grace;
 use super::shared::Shared;
 use super::steps::runtime_error;
+use super::store::RecordStore;
 use super::volumes::Volumes;
 use super::{
     ContainerError, ContainerView, Ended, ErrorKind, EventKind, Events, NewContainer, Pruned,
@@ -36,11 +36,11 @@ use super::{
 };
 use crate::attachments::Attachments;
 use crate::network::Dataplane;
+use crate::runtime::image_service::Images;
 use crate::runtime::parse_signal;
-use crate::runtime::people::Images;
-use crate::runtime::personal::PersonalRuntime;
-use crate::tasks::status_cache::TaskView;
+use crate::runtime::standalone::StandaloneRuntime;
 use crate::tasks::driver::watch_exit;
+use crate::tasks::status_cache::TaskView;
 
 /// Upper bound of a grace period; stands in for "wait forever".
 const GRACE_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -51,7 +51,7 @@ pub struct ContainersConfig {
     /// Data directory, which holds the `containers` and `volumes` subdirectories.
     pub data_dir: PathBuf,
     /// Container runtime.
-    pub runtime: Arc<dyn PersonalRuntime>,
+    pub runtime: Arc<dyn StandaloneRuntime>,
     /// Image service.
     pub images: Arc<dyn Images>,
     /// Network data plane.
@@ -91,8 +91,10 @@ impl Containers {
         } = config;
         let records = data_dir.join("containers");
         let open = |kind: &str| records.join(kind);
-        let (store, containers) = RecordStore::open(open("containers"), disk.clone(), threads).await?;
-        let (volume_store, volumes) = RecordStore::open(open("volumes"), disk.clone(), threads).await?;
+        let (store, containers) =
+            RecordStore::open(open("containers"), disk.clone(), threads).await?;
+        let (volume_store, volumes) =
+            RecordStore::open(open("volumes"), disk.clone(), threads).await?;
         let (network_store, networks) = RecordStore::open(open("networks"), disk, threads).await?;
         let shared = Arc::new(Shared {
             volumes: Volumes::new(data_dir.join("volumes"), volume_store, volumes),
@@ -157,7 +159,8 @@ impl Containers {
     /// Fails with Docker's messages, from which clients derive exit codes 125 to 127.
     pub async fn start(&self, reference: &str) -> Result<bool> {
         let view = self.standalone(reference, "start")?;
-        self.send_request(reference, &view, Request::Start, None).await
+        self.send_request(reference, &view, Request::Start, None)
+            .await
     }
 
     /// Stops a container and waits for its exit. Returns false if it was not running.
@@ -175,7 +178,8 @@ impl Containers {
             let stopped = self.0.runtime.stop(&view.owner, grace).await;
             return stopped.map(|_| true).map_err(runtime_error);
         }
-        self.send_request(reference, &view, Request::Stop(how), None).await
+        self.send_request(reference, &view, Request::Stop(how), None)
+            .await
     }
 
     /// Stops a container if it is running, then starts it.
@@ -196,7 +200,8 @@ impl Containers {
     /// Fails if the container is not running or the signal is unknown.
     pub async fn kill(&self, reference: &str, signal: &str) -> Result<()> {
         let view = self.find(reference);
-        let view = view.map_err(|error| with_context("cannot kill container:", reference, ": ", error))?;
+        let view =
+            view.map_err(|error| with_context("cannot kill container:", reference, ": ", error))?;
         let signal = match signal {
             "" => libc::SIGKILL,
             signal => number_of(signal)?,
@@ -321,7 +326,11 @@ impl Containers {
                 .as_ref()
                 .map_or(0, |progress| progress.exit_code)
         };
-        let Some(entry) = self.0.registry.entry(&ContainerId::from(&view.container.id)) else {
+        let Some(entry) = self
+            .0
+            .registry
+            .entry(&ContainerId::from(&view.container.id))
+        else {
             if view.task.is_none() {
                 return Err(missing(reference));
             }
@@ -491,7 +500,10 @@ impl Containers {
         request: Request,
         change: Option<Change>,
     ) -> Result<bool> {
-        let entry = self.0.registry.entry(&ContainerId::from(&view.container.id));
+        let entry = self
+            .0
+            .registry
+            .entry(&ContainerId::from(&view.container.id));
         let entry = entry.ok_or_else(|| missing(reference))?;
         let (response, receiver) = oneshot::channel();
         let pending = PendingRequest {

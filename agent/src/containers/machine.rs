@@ -463,7 +463,10 @@ impl Machine {
     fn ask(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
         if self.busy == Some(Busy::Removing) && matches!(request, Request::Remove(_)) {
             let text = format!("removal of container {} is already in progress", self.id);
-            actions.push(Action::Respond(request_id, Err(ContainerError::conflict(text))));
+            actions.push(Action::Respond(
+                request_id,
+                Err(ContainerError::conflict(text)),
+            ));
             return;
         }
         self.queue.push_back((request_id, request));
@@ -471,7 +474,8 @@ impl Machine {
 
     fn handle(&mut self, request_id: RequestId, request: Request, actions: &mut Vec<Action>) {
         let phase = self.phase();
-        let refuse = |text: String| Action::Respond(request_id, Err(ContainerError::conflict(text)));
+        let refuse =
+            |text: String| Action::Respond(request_id, Err(ContainerError::conflict(text)));
         let id = &self.id;
         match (request, phase) {
             (
@@ -587,7 +591,13 @@ impl Machine {
         actions.push(Action::Launch);
     }
 
-    fn end(&mut self, request_id: RequestId, then: Then, how: StopParams, actions: &mut Vec<Action>) {
+    fn end(
+        &mut self,
+        request_id: RequestId,
+        then: Then,
+        how: StopParams,
+        actions: &mut Vec<Action>,
+    ) {
         self.ending.push((request_id, then));
         let signal = how
             .signal
@@ -717,7 +727,10 @@ impl Machine {
         if let Some(how) = remove {
             let text = "container is marked for removal and cannot be started";
             for (request_id, _) in self.starting.drain(..) {
-                actions.push(Action::Respond(request_id, Err(ContainerError::conflict(text))));
+                actions.push(Action::Respond(
+                    request_id,
+                    Err(ContainerError::conflict(text)),
+                ));
             }
             self.remove(how, actions);
         } else if !self.starting.is_empty() {

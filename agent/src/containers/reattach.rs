@@ -38,7 +38,10 @@ pub(crate) async fn reattach(
     for endpoint in &before {
         let mut stays = !lost.contains(&TaskId::from(&endpoint.attachment));
         if !stays {
-            let asked = shared.attachments.request(as_before(container, endpoint)).await;
+            let asked = shared
+                .attachments
+                .request(as_before(container, endpoint))
+                .await;
             stays = granted(asked)?.is_some() || !may_move;
         }
         match stays {

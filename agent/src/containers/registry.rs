@@ -121,7 +121,11 @@ impl Registry {
     pub fn all(&self) -> Vec<ContainerView> {
         let tasks = self.tasks();
         let tasks = tasks.iter().filter_map(view_of_task);
-        self.standalone().into_iter().map(view).chain(tasks).collect()
+        self.standalone()
+            .into_iter()
+            .map(view)
+            .chain(tasks)
+            .collect()
     }
 
     /// Finds a container by name, ID or a unique prefix of its `docker_id`.

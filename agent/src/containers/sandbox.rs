@@ -15,7 +15,7 @@ use swarm_proto::{ContainerId, NetworkId, TaskId};
 
 use super::ContainerError;
 use crate::host_files::HostFiles;
-use crate::network::names::resolvconf::ResolvConf;
+use crate::network::dns::resolvconf::ResolvConf;
 use crate::network::{Sandbox, SandboxAttachment, SandboxSpec, bridges};
 use crate::owner::Owner;
 use crate::runtime::ContainerConfig;

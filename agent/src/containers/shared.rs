@@ -12,17 +12,17 @@ use tokio_util::task::TaskTracker;
 
 use super::events::{EventKind, EventLog};
 use super::execs::Execs;
-use super::store::RecordStore;
 use super::networks::Networks;
 use super::registry::Registry;
+use super::store::RecordStore;
 use super::volumes::{LOCAL, Users, Volumes};
 use crate::attachments::Attachments;
 use crate::network::Dataplane;
-use crate::runtime::people::Images;
-use crate::runtime::personal::PersonalRuntime;
+use crate::runtime::image_service::Images;
+use crate::runtime::standalone::StandaloneRuntime;
 
 pub(crate) struct Shared {
-    pub runtime: Arc<dyn PersonalRuntime>,
+    pub runtime: Arc<dyn StandaloneRuntime>,
     pub images: Arc<dyn Images>,
     pub dataplane: Arc<dyn Dataplane>,
     pub attachments: Attachments,
@@ -64,7 +64,12 @@ impl Shared {
     }
 
     /// Emits a network's "connect" or "disconnect" event for a container.
-    pub fn emit_endpoint_event(&self, container: &Container, action: &str, endpoint: &ContainerEndpoint) {
+    pub fn emit_endpoint_event(
+        &self,
+        container: &Container,
+        action: &str,
+        endpoint: &ContainerEndpoint,
+    ) {
         let network = self.networks.get(&endpoint.network_id);
         let attributes = BTreeMap::from([
             ("container".to_owned(), docker_id(&container.id)),

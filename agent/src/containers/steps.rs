@@ -12,7 +12,8 @@ use super::create::not_attached;
 use super::machine::StopParams;
 use super::networks::network_error;
 use super::sandbox::{
-    Mode, attach_request, container_config, link_names, mode, record_sandbox, owner, sandbox_spec, stop_grace,
+    Mode, attach_request, container_config, link_names, mode, owner, record_sandbox, sandbox_spec,
+    stop_grace,
 };
 use super::shared::Shared;
 use super::volume_removal;
@@ -84,7 +85,11 @@ async fn try_launch(
         }
     };
     let config = config.map_err(own)?;
-    shared.runtime.renew(&config).await.map_err(start_error)?;
+    shared
+        .runtime
+        .prepare_start(&config)
+        .await
+        .map_err(start_error)?;
     let pid = shared
         .runtime
         .start(&config.owner)
@@ -219,8 +224,9 @@ async fn sandbox_of(shared: &Shared, container: &Container) -> Result<Sandbox, C
         );
         return Err(ContainerError::not_found(text));
     }
-    let spec =
-        sandbox_spec(container)?.ok_or_else(|| ContainerError::failed("the container has no network namespace of its own"))?;
+    let spec = sandbox_spec(container)?.ok_or_else(|| {
+        ContainerError::failed("the container has no network namespace of its own")
+    })?;
     shared
         .dataplane
         .ensure_sandbox(&spec)

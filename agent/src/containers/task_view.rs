@@ -10,8 +10,8 @@ use swarm_proto::v1::{
 };
 
 use super::ContainerView;
-use crate::tasks::status_cache::TaskView;
 use crate::tasks::spec::labels;
+use crate::tasks::status_cache::TaskView;
 use crate::volumes;
 
 /// Returns the phase of the task's container, or `None` if it has no container.
@@ -130,10 +130,15 @@ mod tests {
     fn a_task_emits_the_events_of_a_container() {
         use ContainerPhase::{Created, Exited, Running};
         let phases = [None, Some(Created), Some(Running), Some(Exited), None];
-        let all = phases.windows(2).flat_map(|pair| event_actions(pair[0], pair[1]));
+        let all = phases
+            .windows(2)
+            .flat_map(|pair| event_actions(pair[0], pair[1]));
         assert!(all.eq(&["create", "start", "die", "destroy"]));
         // Skipped phases still produce their events.
-        assert_eq!(event_actions(None, Some(Exited)), ["create", "start", "die"]);
+        assert_eq!(
+            event_actions(None, Some(Exited)),
+            ["create", "start", "die"]
+        );
         assert!(event_actions(Some(Running), Some(Running)).is_empty());
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::ContainerId;
 use swarm_proto::v1::{ContainerPhase, Mount, MountType, Task, TaskState, Volume};
 
-use super::task_view::{phase, event_actions, view_of_task};
+use super::task_view::{event_actions, phase, view_of_task};
 use super::{Containers, ownership, volume_removal};
 use crate::owner::Owner;
 use crate::runtime::RuntimeError;
@@ -36,7 +36,9 @@ impl TaskVolumes for Containers {
             ownership::admit(shared, task, &volume).await?;
         } else if !volume.anonymous {
             let name = &volume.name;
-            return Err(format!("cannot create an anonymous volume: a named volume {name} exists"));
+            return Err(format!(
+                "cannot create an anonymous volume: a named volume {name} exists"
+            ));
         }
         let user = ContainerId::from(&task.id);
         let taken = shared.volumes.acquire(&volume.name, &user).await;

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::network::fake::FakeDataplane;
 use crate::runtime::fake::{FakeRuntime, Fuse};
-use crate::runtime::people::Image;
+use crate::runtime::image_service::Image;
 use crate::runtime::{ExecConfig, ExecOutput};
 
 /// The host state that survives a swarmd restart.
@@ -46,7 +46,7 @@ impl Host {
             dataplane: self.dataplane.clone(),
             attachments: Default::default(),
             disk: SystemDisk::shared(),
-            threads: Threads::Own,
+            threads: Threads::Dedicated,
         };
         Containers::open(config).await.unwrap()
     }

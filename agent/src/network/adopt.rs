@@ -103,7 +103,7 @@ impl Inner {
                 Ok(Some(netns)) => adopted.push(LiveSandbox::adopt(netns, plan)),
                 Ok(None) => {}
                 Err(error) => {
-                    let step = format!("open the namespace of {}", owner.in_words());
+                    let step = format!("open the namespace of {}", owner.describe());
                     result = result.and(Err(failed_to(step)(error)));
                 }
             }
@@ -218,9 +218,7 @@ impl Inner {
         }
         let host = self.host.lock();
         let link = host.route.link(INGRESS);
-        let there = link.map_err(failed_to(
-            "look up the ingress interface",
-        ))?;
+        let there = link.map_err(failed_to("look up the ingress interface"))?;
         match (there, wanted) {
             (Some(_), Some(network)) => self.ingress.lock().adopt(network),
             (Some(_), None) => {

@@ -200,11 +200,7 @@ impl BridgePlan {
             "" => 1500,
             mtu => (mtu.parse().ok())
                 .filter(|mtu| (68..=65535).contains(mtu))
-                .ok_or_else(|| {
-                    invalid(format!(
-                        "invalid MTU {mtu:?}: use 68 to 65535 bytes"
-                    ))
-                })?,
+                .ok_or_else(|| invalid(format!("invalid MTU {mtu:?}: use 68 to 65535 bytes")))?,
         };
         let published_at = match option(option::HOST_ADDRESS) {
             "" => None,

@@ -139,7 +139,7 @@ async fn audit(inner: &Arc<Inner>) -> Result<Duration, NetworkError> {
     }
     let mut findings = inner.findings.lock();
     if findings.dns_is_unresponsive() && !is_unresponsive {
-        found.push(HopKind::Name.mended(
+        found.push(HopKind::Name.repaired(
             "the DNS server (`swarmd names`) was unresponsive for a few seconds",
             log,
         ));

@@ -8,10 +8,10 @@ use swarm_proto::id::docker_id;
 use swarm_proto::v1::PortConfig;
 
 use super::bridges::DEFAULT;
-use super::gateway::{Gateway, gateway_id};
-use super::inner::Inner;
 use super::dns::upstream::ResolvConfCache;
 use super::dns::wire::{NetworkRecords, SandboxDns, TaskRecord};
+use super::gateway::{Gateway, gateway_id};
+use super::inner::Inner;
 use super::overlay::{mac_of, mac_text, short};
 use super::sandbox::{LiveSandbox, is_standalone, label};
 use super::{Endpoint, Sandbox};
@@ -31,7 +31,9 @@ impl Inner {
             .collect();
         let gateway = self.gateway.lock();
         let gateway_id = gateway_id();
-        let egress_bridge = gateway.egress_bridge(&live.plan.bridges).unwrap_or(&gateway_id);
+        let egress_bridge = gateway
+            .egress_bridge(&live.plan.bridges)
+            .unwrap_or(&gateway_id);
         Sandbox {
             netns: live.netns.path().to_owned(),
             endpoints: endpoints(live, &gateway),
@@ -55,13 +57,19 @@ impl Inner {
             false => spec.owner.to_string(),
         };
         // As in Docker, containers on the default bridge have no DNS records.
-        let networks = spec.attachments.iter().map(|attachment| &attachment.network_id);
+        let networks = spec
+            .attachments
+            .iter()
+            .map(|attachment| &attachment.network_id);
         let networks = networks.filter(|network| network.as_str() != DEFAULT);
         let addrs = endpoints(live, &gateway).into_iter();
         let addrs = addrs.filter_map(|endpoint| endpoint.addr.parse::<IpNet>().ok());
         let mut own = vec![short(&id).to_owned(), spec.name.clone()];
         if is_standalone(&spec.owner) {
-            let aliases = spec.attachments.iter().flat_map(|attachment| &attachment.aliases);
+            let aliases = spec
+                .attachments
+                .iter()
+                .flat_map(|attachment| &attachment.aliases);
             own.extend(aliases.cloned());
         }
         SandboxDns {

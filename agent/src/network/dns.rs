@@ -8,8 +8,8 @@
 pub(super) mod answer;
 pub(super) mod client;
 mod forward;
-mod recent_answers;
 mod handover;
+mod recent_answers;
 pub mod resolvconf;
 mod server;
 pub(super) mod upstream;

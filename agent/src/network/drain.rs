@@ -27,8 +27,8 @@ use super::host::nft::{Batch, Hook, Nft, TYPE_PORT, Value};
 use super::host::sockets::{Connections, watch_closed_sockets};
 use crate::owner::Owner;
 use crate::timing::{
-    CALLER_IDLE, CLIENT_PAUSE, DRAIN_EXPLAINED, FLUSH_MAX, IDLE_LOOK, QUIET_MAX, RESPONSE_HOLD,
-    SOCKET_POLL,
+    CLIENT_PAUSE, CONNECTION_IDLE_TIMEOUT, DRAIN_REPORT_AFTER, FLUSH_TIMEOUT, IDLE_POLL_INTERVAL,
+    QUIESCE_TIMEOUT, RESPONSE_HOLD, SOCKET_POLL,
 };
 
 const TABLE: &str = "swarm-drain";
@@ -53,7 +53,10 @@ impl Drains {
         let connections = netns.run(Connections::list).await?;
         let ports = connections.listening_ports();
         self.0.lock().insert(owner.clone(), ports.clone());
-        if connections.in_use(&ports, CALLER_IDLE).is_empty() {
+        if connections
+            .in_use(&ports, CONNECTION_IDLE_TIMEOUT)
+            .is_empty()
+        {
             return Ok(());
         }
         match timeout(grace, until_unused(&netns, &ports, on_wait)).await {
@@ -62,13 +65,13 @@ impl Drains {
         }
     }
 
-    /// Performs step 3, for at most [`FLUSH_MAX`]. Returns at once if the sandbox was not drained.
+    /// Performs step 3, for at most [`FLUSH_TIMEOUT`]. Returns at once if the sandbox was not drained.
     pub(super) async fn flush(&self, owner: &Owner, netns: &Path) -> io::Result<()> {
         let Some(ports) = self.0.lock().remove(owner) else {
             return Ok(());
         };
         let flushing = |connections: Connections| connections.are_flushing(&ports);
-        Namespace::open(netns)?.wait(FLUSH_MAX, flushing).await
+        Namespace::open(netns)?.wait(FLUSH_TIMEOUT, flushing).await
     }
 }
 
@@ -115,15 +118,15 @@ async fn until_unused(
     loop {
         // List after subscribing, so that no close event is missed.
         let connections = netns.run(Connections::list).await?;
-        let in_use = connections.in_use(ports, CALLER_IDLE);
+        let in_use = connections.in_use(ports, CONNECTION_IDLE_TIMEOUT);
         let Some(&until) = in_use.iter().min() else {
             return Ok(());
         };
-        if !reported && begin.elapsed() >= DRAIN_EXPLAINED {
+        if !reported && begin.elapsed() >= DRAIN_REPORT_AFTER {
             reported = true;
             on_wait(in_use.len());
         }
-        let explain = DRAIN_EXPLAINED.saturating_sub(begin.elapsed());
+        let explain = DRAIN_REPORT_AFTER.saturating_sub(begin.elapsed());
         tokio::select! {
             ready = ended.readable() => {
                 let mut ready = ready?;
@@ -131,12 +134,12 @@ async fn until_unused(
             }
             () = sleep(explain), if !reported => {}
             // The kernel has no event for a connection becoming idle, so poll.
-            () = sleep(until.max(IDLE_LOOK)) => {}
+            () = sleep(until.max(IDLE_POLL_INTERVAL)) => {}
         }
     }
 }
 
-/// Returns when every active client waits for a held response, or after [`QUIET_MAX`]. The
+/// Returns when every active client waits for a held response, or after [`QUIESCE_TIMEOUT`]. The
 /// responses stay held for [`RESPONSE_HOLD`] from then on.
 async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<()> {
     let hold = || {
@@ -150,7 +153,7 @@ async fn hold_responses(netns: &Namespace, ports: &BTreeSet<u16>) -> io::Result<
     };
     hold().await?;
     let active = |connections: Connections| connections.expect_requests(ports, CLIENT_PAUSE);
-    netns.wait(QUIET_MAX, active).await?;
+    netns.wait(QUIESCE_TIMEOUT, active).await?;
     hold().await
 }
 

@@ -39,8 +39,9 @@ pub struct FastPath {
 impl FastPath {
     /// Creates a fast path with an empty map.
     pub fn new() -> Self {
-        let map = Map::new(ENTRIES_MAX)
-            .inspect_err(|error| tracing::warn!(%error, "eBPF fast path unavailable; using the bridge"));
+        let map = Map::new(ENTRIES_MAX).inspect_err(
+            |error| tracing::warn!(%error, "eBPF fast path unavailable; using the bridge"),
+        );
         Self {
             map: map.ok(),
             ports: HashMap::new(),
@@ -89,7 +90,11 @@ impl FastPath {
         let mut program = vec![instruction(COPY, FRAME, 1, 0, 0)];
         if let Some(addrs) = only {
             program.extend(drop_unless(
-                &addrs.iter().copied().flat_map(allowed_frames).collect::<Vec<_>>(),
+                &addrs
+                    .iter()
+                    .copied()
+                    .flat_map(allowed_frames)
+                    .collect::<Vec<_>>(),
             ));
         }
         program.extend(
@@ -190,7 +195,11 @@ fn redirect(map: &Map, is_local: bool) -> Vec<u64> {
             instruction(SET, 2, 0, 0, libc::PACKET_HOST.into()),
             instruction(CALL, 0, 0, 0, CHANGE_TYPE),
         ],
-        &send(if *USE_REDIRECT_PEER { REDIRECT_PEER } else { REDIRECT }),
+        &send(if *USE_REDIRECT_PEER {
+            REDIRECT_PEER
+        } else {
+            REDIRECT
+        }),
     ]
     .concat()
 }

@@ -9,12 +9,12 @@ use futures::FutureExt as _;
 use hickory_proto::op::{Message, MessageType, Query};
 use hickory_proto::rr::{Name, RecordType};
 
-use super::host::netlink::{self, Request};
-use super::host::{firewall, nft, route};
 use super::dns::answer::{self, Outcome, Table};
 use super::dns::resolvconf::ResolvConf;
 use super::dns::wire::{self, NetworkRecords, Reply, SandboxDns, ServiceRecord, TaskRecord};
 use super::dns::{client, upstream, wire::Request as Frame};
+use super::host::netlink::{self, Request};
+use super::host::{firewall, nft, route};
 use super::{NetworkView, SandboxSpec, lb, overlay, sandbox};
 use crate::owner::Owner;
 
@@ -214,14 +214,17 @@ where
 {
     let bytes = frame(message);
     let read = wire::receive::<T>(&mut bytes.as_slice()).now_or_never();
-    let read = read.expect("in-memory I/O is always ready").expect("just written");
+    let read = read
+        .expect("in-memory I/O is always ready")
+        .expect("just written");
     assert_eq!(read.as_ref(), Some(message));
 }
 
 fn frame<T: serde::Serialize>(message: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     let sent = wire::send(&mut bytes, message).now_or_never();
-    sent.expect("in-memory I/O is always ready").expect("it is small");
+    sent.expect("in-memory I/O is always ready")
+        .expect("it is small");
     bytes
 }
 
@@ -235,7 +238,8 @@ pub mod seeds {
     /// Returns seeds for [`super::dns_query`].
     #[must_use]
     pub fn dns_query() -> Vec<Vec<u8>> {
-        let mut edns = Message::from_vec(&question("web.", RecordType::A)).expect("the seed is valid");
+        let mut edns =
+            Message::from_vec(&question("web.", RecordType::A)).expect("the seed is valid");
         edns.set_edns(Edns::new());
         vec![
             question("web.", RecordType::A),
@@ -250,7 +254,8 @@ pub mod seeds {
     /// Returns seeds for [`super::dns_answer`].
     #[must_use]
     pub fn dns_answer() -> Vec<Vec<u8>> {
-        let query = Message::from_vec(&question("example.com.", RecordType::A)).expect("the seed is valid");
+        let query =
+            Message::from_vec(&question("example.com.", RecordType::A)).expect("the seed is valid");
         let mut answer = answer::respond(&query, ResponseCode::NoError);
         let name = Name::from_ascii("example.com.").expect("a name");
         let addr = RData::from(IpAddr::from([192, 0, 2, 1]));
@@ -283,7 +288,8 @@ pub mod seeds {
         addr.message(20, 0, &[2, 24, 0, 0, 1, 0, 0, 0])
             .attr(libc::IFA_LOCAL, &[10, 0, 0, 1]);
         let mut route_message = Request::default();
-        route_message.message(24, 0, &[2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
+        route_message
+            .message(24, 0, &[2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
             .attr(libc::RTA_DST, &[10, 0, 0, 0])
             .u32(libc::RTA_OIF, 3);
         let mut neighbour = Request::default();
@@ -318,10 +324,18 @@ pub mod seeds {
         }
         let mut error_reply = Request::default();
         error_reply.message(2, 0, &[0; 20]).text(1, "no such thing");
-        [link, addr, route_message, neighbour, elements, tracked, error_reply]
-            .iter()
-            .map(|request| request.bytes().to_vec())
-            .collect()
+        [
+            link,
+            addr,
+            route_message,
+            neighbour,
+            elements,
+            tracked,
+            error_reply,
+        ]
+        .iter()
+        .map(|request| request.bytes().to_vec())
+        .collect()
     }
 
     /// Returns seeds for [`super::names_frame`].

@@ -27,9 +27,9 @@ use super::host::netns::{self, Netns};
 use super::host::nft::Value;
 use super::host::route::{Link, Mac, VethEnd};
 use super::host::settings::{self, HostSettings};
+use super::host_port::{Binding, Target};
 use super::ingress::LINK as INGRESS;
 use super::overlay::{SANDBOX_LINKS, mac_of, short};
-use super::host_port::{Binding, Target};
 use super::sandbox::BridgeAttachment;
 use super::{BRIDGE, NetworkError, failed_to};
 use crate::owner::Owner;
@@ -193,7 +193,10 @@ impl Gateway {
 
     /// Chooses a sandbox's egress bridge as Docker does: by highest priority, then by name.
     /// Returns `None` if all its bridges are internal.
-    pub(super) fn egress_bridge<'a>(&self, attachments: &'a [BridgeAttachment]) -> Option<&'a NetworkId> {
+    pub(super) fn egress_bridge<'a>(
+        &self,
+        attachments: &'a [BridgeAttachment],
+    ) -> Option<&'a NetworkId> {
         let open = attachments.iter().filter_map(|attachment| {
             let plan = &self.bridges.get(&attachment.network)?.plan;
             let order = (Reverse(attachment.priority), plan.name.as_str());
@@ -339,7 +342,10 @@ impl Gateway {
         attachment: &BridgeAttachment,
     ) -> Result<Ipv4Addr, NetworkError> {
         let bridge = self.bridges.get_mut(&attachment.network).ok_or_else(|| {
-            NetworkError::Invalid(format!("network {} does not exist on this node", attachment.network))
+            NetworkError::Invalid(format!(
+                "network {} does not exist on this node",
+                attachment.network
+            ))
         })?;
         let lease = bridge.lease(owner, attachment)?;
         let port = port_name(&attachment.network, owner);

@@ -20,14 +20,14 @@ use tokio::sync::Notify;
 use super::bridges::overlap;
 use super::check::findings::Findings;
 use super::config::DataplaneConfig;
+use super::dns::client::DnsClient;
 use super::gateway::{Gateway, Lease, gateway_id};
 use super::host::Host;
 use super::host::netns;
 use super::ingress::node::IngressEndpoint;
 use super::ipv6::{self, Ipv6Gateway};
 use super::mesh::Meshes;
-use super::dns::client::DnsClient;
-use super::overlay::{Forwarding, Overlay, SANDBOX_LINKS, OverlayConfig, Underlay, short};
+use super::overlay::{Forwarding, Overlay, OverlayConfig, SANDBOX_LINKS, Underlay, short};
 use super::sandbox::{BridgeAttachment, LiveSandbox, SandboxPlan, is_standalone, label};
 use super::{BRIDGE, NetworkError, NetworkView, failed_to};
 use crate::owner::Owner;
@@ -186,7 +186,7 @@ impl Inner {
         let views: Vec<&NetworkView> = views.iter().map(AsRef::as_ref).collect();
         live.set_balance(&views, gone).map_err(failed_to(format!(
             "program load balancing of {}",
-            live.plan.spec.owner.in_words()
+            live.plan.spec.owner.describe()
         )))
     }
 
@@ -213,7 +213,11 @@ impl Inner {
             view.endpoints.values().map(AsRef::as_ref),
             underlay.of(&view.network).addr,
         );
-        let forwarded = overlay.forward(&if config.ipv6 { wanted } else { wanted.of_ipv4() });
+        let forwarded = overlay.forward(&if config.ipv6 {
+            wanted
+        } else {
+            wanted.of_ipv4()
+        });
         made.and(programs).and(forwarded.map_err(failed_to(format!(
             "program forwarding of network {network}"
         ))))
@@ -276,7 +280,7 @@ impl Inner {
         };
         let detached = overlay.detach(owner).map_err(failed_to(format!(
             "detach {} from network {network}",
-            owner.in_words()
+            owner.describe()
         )));
         if overlay.users.is_empty() {
             detached.and(
@@ -377,7 +381,8 @@ impl Inner {
                 self.reach.lock().stale.insert(network);
             }
         }
-        self.underlay_stale.store(followed.is_err(), Ordering::Relaxed);
+        self.underlay_stale
+            .store(followed.is_err(), Ordering::Relaxed);
         followed.map(|()| None)
     }
 
@@ -607,7 +612,7 @@ impl Inner {
     /// Removes a sandbox completely. Continues after failures and returns the first error.
     pub(super) fn destroy_sandbox(&self, live: LiveSandbox) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
-        let owner_name = owner.in_words();
+        let owner_name = owner.describe();
         // Remove the interfaces from inside, without a shared lock: it takes tens of milliseconds.
         let mut result = live
             .netns

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use swarm_proto::network::{GATEWAY_IPV6, embed};
 
 use super::BRIDGE;
+use super::gateway::rules;
 use super::gateway::{Bridge, Gateway, port_settings};
 use super::host::Host;
 use super::host::family::Family;
@@ -22,9 +23,8 @@ use super::host::netns::{self, Netns};
 use super::host::nft::{Batch, TABLE, Value};
 use super::host::route::{Link, NewRoute};
 use super::host::settings::uplinks;
+use super::host_port::{PORTS, encode_target, key};
 use super::ingress::LINK as INGRESS;
-use super::host_port::{PORTS, key, encode_target};
-use super::gateway::rules;
 use crate::owner::Owner;
 
 const FORWARDING: &str = "ipv6/conf/all/forwarding";

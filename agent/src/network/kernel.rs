@@ -27,6 +27,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::bridges::{BridgePlan, DEFAULT, free_subnet};
 use super::check;
 pub use super::config::DataplaneConfig;
+use super::dns::client::DnsClient;
+use super::dns::wire::SandboxDns;
 use super::drain::Drains;
 use super::gateway::Gateway;
 use super::host::Host;
@@ -34,10 +36,8 @@ use super::host::watcher::HostWatcher;
 use super::ingress::is_ingress;
 use super::inner::{Inner, Slot};
 use super::ipv6::Ipv6Gateway;
-use super::repair::repair_loop;
 use super::mesh::Meshes;
-use super::dns::client::DnsClient;
-use super::dns::wire::SandboxDns;
+use super::repair::repair_loop;
 use super::sandbox::{LiveSandbox, SandboxPlan, is_standalone};
 use super::{Dataplane, NetworkError, NetworkView, Sandbox, SandboxSpec, failed_to};
 use crate::owner::Owner;
@@ -332,7 +332,12 @@ impl Dataplane for KernelDataplane {
         Ok(sandbox)
     }
 
-    async fn drain_sandbox(&self, owner: &Owner, limit: Duration, on_wait: &(dyn Fn(usize) + Sync)) {
+    async fn drain_sandbox(
+        &self,
+        owner: &Owner,
+        limit: Duration,
+        on_wait: &(dyn Fn(usize) + Sync),
+    ) {
         let netns = self.inner.sandbox_path(owner);
         if let Err(error) = self.drains.drain(owner, &netns, limit, on_wait).await {
             tracing::warn!(%owner, %error, "cannot drain the container's connections");
@@ -515,7 +520,9 @@ struct Ensured {
 }
 
 fn bridges_of(plan: &SandboxPlan) -> impl Iterator<Item = NetworkId> {
-    plan.bridges.iter().map(|attachment| attachment.network.clone())
+    plan.bridges
+        .iter()
+        .map(|attachment| attachment.network.clone())
 }
 
 fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
@@ -571,6 +578,6 @@ fn ensure(inner: &Inner, plan: SandboxPlan) -> Result<Ensured, NetworkError> {
 
 fn new_sandbox(inner: &Inner, plan: SandboxPlan) -> Result<LiveSandbox, NetworkError> {
     let path = inner.sandbox_path(&plan.spec.owner);
-    let step = format!("create the namespace of {}", plan.spec.owner.in_words());
+    let step = format!("create the namespace of {}", plan.spec.owner.describe());
     LiveSandbox::open_or_create(&path, plan).map_err(failed_to(step))
 }

@@ -184,11 +184,7 @@ pub fn is_intact(nft: &Nft, family: Family, balance: &Balance) -> io::Result<boo
         .iter()
         .filter(|(vip, backends)| Family::of(**vip) == family && !backends.is_empty())
         .count();
-    let fixed = if family == Family::of(DNS_ADDR) {
-        5
-    } else {
-        3
-    };
+    let fixed = if family == Family::of(DNS_ADDR) { 5 } else { 3 };
     Ok(nft.elements(family, VIPS)?.len() == served
         && nft.rules(family.number(), TABLE)?.len() == served + fixed)
 }

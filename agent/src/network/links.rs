@@ -13,7 +13,7 @@ use super::host::netns::Netns;
 use super::host::route::{Link, NewRoute, VethEnd};
 use super::ingress::{LINK as INGRESS, sandbox as ingress, targets};
 use super::inner::{Inner, no_data_path};
-use super::overlay::{SANDBOX_LINKS, OverlayConfig, Underlay, mac_of};
+use super::overlay::{OverlayConfig, SANDBOX_LINKS, Underlay, mac_of};
 use super::sandbox::{LiveSandbox, Routed};
 use super::{NetworkError, NetworkView, failed_to};
 
@@ -29,7 +29,7 @@ impl Inner {
         network: &NetworkId,
     ) -> Result<(), NetworkError> {
         let owner = live.plan.spec.owner.clone();
-        let step = format!("attach {} to network {network}", owner.in_words());
+        let step = format!("attach {} to network {network}", owner.describe());
         let underlay = *self.underlay.lock();
         let underlay = underlay.ok_or_else(|| match &*self.data_path.lock() {
             Some((_, addr, _)) => failed_to(&step)(no_data_path(*addr)),
@@ -143,7 +143,10 @@ impl Inner {
             }
             io::Result::Ok(sandbox.route.link(name)?.ok_or(io::ErrorKind::NotFound)?)
         };
-        plug().map_err(failed_to(format!("create a macvlan interface on {}", parent.name)))
+        plug().map_err(failed_to(format!(
+            "create a macvlan interface on {}",
+            parent.name
+        )))
     }
 
     /// Adds a sandbox's routes to each subnet of a network. A low path MTU is set on the routes,
@@ -153,7 +156,9 @@ impl Inner {
         let (Some(view), Some(underlay)) = (self.view(network), underlay) else {
             return Ok(());
         };
-        let mtu = OverlayConfig::parse(&view, underlay).map_err(io::Error::other)?.mtu;
+        let mtu = OverlayConfig::parse(&view, underlay)
+            .map_err(io::Error::other)?
+            .mtu;
         // The configured MTU may exceed what this node's underlay can carry.
         let max_payload = Some(underlay.of(&view.network).max_payload())
             .filter(|max_payload| view.network.kind() == Driver::Overlay && *max_payload < mtu);
@@ -227,7 +232,7 @@ impl Inner {
         let views: Vec<&NetworkView> = views.iter().map(AsRef::as_ref).collect();
         live.set_filters(&views).map_err(failed_to(format!(
             "install the network policy of {}",
-            live.plan.spec.owner.in_words()
+            live.plan.spec.owner.describe()
         )))
     }
 
@@ -279,7 +284,7 @@ impl Inner {
             });
             connected.map_err(failed_to(format!(
                 "attach {} to the ingress network",
-                owner.in_words()
+                owner.describe()
             )))
         })?;
         self.open_ports(live)
@@ -302,7 +307,7 @@ impl Inner {
             let rules = ingress::rules(Family::of(own), addr.trunc(), gateway, &wanted.0);
             live.netns.nft.commit(rules).map_err(failed_to(format!(
                 "write the rules of published ports of {}",
-                owner.in_words()
+                owner.describe()
             )))?;
         }
         live.open = Some(wanted);

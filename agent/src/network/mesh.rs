@@ -30,7 +30,7 @@ use super::host::ping::ping;
 use super::host::route::{Route, Vxlan};
 use super::overlay::{Underlay, mac_of};
 use super::tunnel::{Tunnel, Wanted};
-use crate::timing::PROBE_MAX;
+use crate::timing::PROBE_TIMEOUT;
 
 /// The VXLAN interface of the plain mesh.
 const PROBES: &str = "swarm-probes";
@@ -67,7 +67,9 @@ impl Mesh {
                 netns::sysctl("ipv4/ip_forward", "0")
             })?,
         };
-        let built = netns.restore_mount().and_then(|_| fill(&netns, &self.peers));
+        let built = netns
+            .restore_mount()
+            .and_then(|_| fill(&netns, &self.peers));
         self.netns = Some(netns);
         self.last_error = built.as_ref().err().map(ToString::to_string);
         built
@@ -117,7 +119,8 @@ impl Round {
         });
         let probes: Vec<_> = probes.collect();
         if !probes.is_empty() {
-            self.answers = netns::run_in(Some(self.netns.as_fd()), || ping(&probes, PROBE_MAX))?;
+            self.answers =
+                netns::run_in(Some(self.netns.as_fd()), || ping(&probes, PROBE_TIMEOUT))?;
         }
         Ok(self)
     }
@@ -382,10 +385,11 @@ impl Meshes {
 
     /// See [`Peers::mtus`].
     pub fn mtus(&self, underlay: Underlay) -> impl Iterator<Item = (NetworkId, u32)> {
-        self.plain
-            .peers
-            .mtus(underlay.max_payload())
-            .chain(self.encrypted.peers.mtus(underlay.in_tunnel().max_payload()))
+        self.plain.peers.mtus(underlay.max_payload()).chain(
+            self.encrypted
+                .peers
+                .mtus(underlay.in_tunnel().max_payload()),
+        )
     }
 
     /// Reports the state of the path to each other node.
@@ -416,9 +420,9 @@ impl Meshes {
                         tunnel.dialer.last_endpoint(addr),
                         tunnel.in_kernel,
                     ),
-                    None => {
-                        report::plain(peer, path, underlay, || self.host.route.lookup_route(peer.vtep))
-                    }
+                    None => report::plain(peer, path, underlay, || {
+                        self.host.route.lookup_route(peer.vtep)
+                    }),
                 };
                 let shared: Vec<String> =
                     mesh.peers.shared(addr).map(ToString::to_string).collect();

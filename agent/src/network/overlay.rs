@@ -20,11 +20,11 @@ use swarm_proto::v1::{EndpointEntry, Network, NetworkSpec};
 
 pub use self::forwarding::Forwarding;
 use self::forwarding::Step;
+use super::fast_path::FastPath;
 use super::host::family::Family;
 use super::host::netlink;
 use super::host::netns::{self, Netns};
 use super::host::route::{Link, Mac, Route, VethEnd, Vxlan};
-use super::fast_path::FastPath;
 use super::{NetworkError, NetworkView};
 use crate::owner::Owner;
 
@@ -283,7 +283,8 @@ impl Overlay {
         let before = std::mem::replace(&mut self.devices, devices.collect());
         let gone = before.keys().filter(|vni| !self.devices.contains_key(vni));
         changed.extend(gone.map(|vni| format!("the link {} was removed", vxlan_name(*vni))));
-        let before = std::mem::replace(&mut self.forwarding, read_forwarding(route, &self.devices)?);
+        let before =
+            std::mem::replace(&mut self.forwarding, read_forwarding(route, &self.devices)?);
         changed.extend(
             self.forwarding
                 .changes(&before)
@@ -495,7 +496,8 @@ impl Overlay {
     /// Removes a sandbox's veth pair. Succeeds if it is already gone.
     pub fn detach(&mut self, owner: &Owner) -> io::Result<()> {
         let addrs = self.users.remove(owner).unwrap_or_default();
-        if let (Some(addr), Some((port, _))) = (addrs.first(), self.programs.remove(&port_name(owner)))
+        if let (Some(addr), Some((port, _))) =
+            (addrs.first(), self.programs.remove(&port_name(owner)))
         {
             self.fast_path.remove(mac_of(*addr), port);
         }

@@ -9,14 +9,14 @@ use std::time::Instant;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::gateway::repair::open_firewall;
 use super::host::family::Family;
 use super::host::netns;
 use super::host::watcher::HostWatcher;
 use super::ingress::LINK as INGRESS;
 use super::inner::{Inner, no_data_path};
-use super::gateway::repair::open_firewall;
 use super::{BRIDGE, NetworkError, failed_to};
-use crate::timing::{CHANGES_PAUSE_MAX, CHANGES_SETTLE, LOOK_INTERVAL, MEND_RETRY_MAX};
+use crate::timing::{CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX, RECONCILE_INTERVAL, REPAIR_RETRY_MAX};
 
 impl Inner {
     /// Restores host networking that other programs removed or changed. Returns the problems that
@@ -25,7 +25,10 @@ impl Inner {
         let mut report = {
             let host = self.host.lock();
             let has_ingress = self.ingress.lock().network().is_some();
-            let mut report = self.gateway.lock().repair(&host, has_ingress.then_some(INGRESS))?;
+            let mut report = self
+                .gateway
+                .lock()
+                .repair(&host, has_ingress.then_some(INGRESS))?;
             if self.ipv6.lock().is_on() {
                 self.sync_ipv6(&host, &self.gateway.lock())?;
                 let links: Vec<String> = [BRIDGE]
@@ -60,7 +63,7 @@ impl Inner {
                 result = result.and(self.attach_bridges(live));
                 report
                     .restored
-                    .push(format!("the link of {} to its bridge", owner.in_words()));
+                    .push(format!("the link of {} to its bridge", owner.describe()));
             }
             result = result.and(restore_namespace_file(&live.netns, &mut report.restored));
         }
@@ -68,7 +71,10 @@ impl Inner {
             if let Some(slot) = slot.try_lock()
                 && let Some(overlay) = slot.as_ref()
             {
-                result = result.and(restore_namespace_file(overlay.netns(), &mut report.restored));
+                result = result.and(restore_namespace_file(
+                    overlay.netns(),
+                    &mut report.restored,
+                ));
             }
         }
         match self.find_underlay() {
@@ -77,9 +83,7 @@ impl Inner {
             Err(error) => result = result.and(Err(error)),
         }
         match self.repair_ingress() {
-            Ok(true) => report
-                .restored
-                .push("the ingress interface".to_owned()),
+            Ok(true) => report.restored.push("the ingress interface".to_owned()),
             Ok(false) => {}
             Err(error) => result = result.and(Err(error)),
         }
@@ -93,7 +97,10 @@ impl Inner {
     }
 }
 
-fn restore_namespace_file(netns: &netns::Netns, restored: &mut Vec<String>) -> Result<(), NetworkError> {
+fn restore_namespace_file(
+    netns: &netns::Netns,
+    restored: &mut Vec<String>,
+) -> Result<(), NetworkError> {
     let path = netns.path().display();
     if netns
         .restore_mount()
@@ -111,11 +118,11 @@ pub async fn repair_loop(
     problems: watch::Sender<Vec<String>>,
     cancel: CancellationToken,
 ) {
-    let mut pause = CHANGES_SETTLE;
+    let mut pause = CHANGES_DEBOUNCE;
     let mut failed = false;
     loop {
         let next = async {
-            let limit = if failed { pause } else { LOOK_INTERVAL };
+            let limit = if failed { pause } else { RECONCILE_INTERVAL };
             let changed = async {
                 tokio::select! {
                     changed = watcher.changed() => changed,
@@ -125,7 +132,7 @@ pub async fn repair_loop(
             match tokio::time::timeout(limit, changed).await {
                 Ok(Err(error)) => {
                     tracing::error!(%error, "cannot receive the host's netlink notifications");
-                    tokio::time::sleep(LOOK_INTERVAL).await;
+                    tokio::time::sleep(RECONCILE_INTERVAL).await;
                 }
                 _ => tokio::time::sleep(pause).await,
             }
@@ -145,12 +152,14 @@ pub async fn repair_loop(
                 failed = true;
                 vec![format!("cannot repair this host's network: {error}")]
             }
-            Err(error) => vec![format!("the repair of this host's network was aborted: {error}")],
+            Err(error) => vec![format!(
+                "the repair of this host's network was aborted: {error}"
+            )],
         };
         // Use at most a fifth of one CPU, and back off exponentially after failures.
         pause = match failed {
-            true => (pause * 2).min(MEND_RETRY_MAX),
-            false => (begin.elapsed() * 4).clamp(CHANGES_SETTLE, CHANGES_PAUSE_MAX),
+            true => (pause * 2).min(REPAIR_RETRY_MAX),
+            false => (begin.elapsed() * 4).clamp(CHANGES_DEBOUNCE, CHANGES_PAUSE_MAX),
         };
         problems.send_if_modified(|known| {
             let changed = *known != found;

@@ -14,10 +14,10 @@ use super::host::firewall;
 use super::host::netns::{self, Netns};
 use super::host::nft::{Batch, POLICY_TABLE};
 use super::host::route::Mac;
+use super::host_port::PublishedPort;
 use super::lb::{self, Balance};
 use super::overlay::short;
 use super::policy::{self, Filters};
-use super::host_port::PublishedPort;
 use super::{NetworkError, NetworkView, SandboxAttachment, SandboxSpec};
 use crate::owner::Owner;
 
@@ -85,7 +85,10 @@ impl BridgeAttachment {
             network: attachment.network_id.clone(),
             addr,
             mac: parse_mac(&attachment.mac)?,
-            names: names.into_iter().chain(attachment.aliases.clone()).collect(),
+            names: names
+                .into_iter()
+                .chain(attachment.aliases.clone())
+                .collect(),
             priority: attachment.gateway_priority,
         })
     }
@@ -147,7 +150,7 @@ impl SandboxPlan {
             addr.parse().map_err(|_| {
                 NetworkError::Invalid(format!(
                     "{}: {:?} is not an address in CIDR notation",
-                    spec.owner.in_words(),
+                    spec.owner.describe(),
                     addr
                 ))
             })
@@ -164,7 +167,7 @@ impl SandboxPlan {
             if !seen.insert(&attachment.network_id) {
                 return Err(NetworkError::Invalid(format!(
                     "{}: network {} is attached twice",
-                    spec.owner.in_words(),
+                    spec.owner.describe(),
                     attachment.network_id
                 )));
             }

@@ -9,13 +9,13 @@ use futures::future::try_join_all;
 use swarm_proto::NetworkId;
 use swarm_proto::network::Driver;
 
+use super::dns::client::network_records;
 use super::ingress::is_ingress;
 use super::inner::Inner;
-use super::dns::client::network_records;
 use super::overlay::OverlayConfig;
 use super::sandbox::LiveSandbox;
 use super::{NetworkError, NetworkView};
-use crate::timing::{HANDSHAKE_LOOK, HANDSHAKE_MAX};
+use crate::timing::{HANDSHAKE_POLL_INTERVAL, HANDSHAKE_TIMEOUT};
 
 impl Inner {
     /// See [`super::Dataplane::set_network`].
@@ -118,7 +118,7 @@ impl Inner {
         try_join_all(each).await.map(drop)
     }
 
-    /// Waits at most [`HANDSHAKE_MAX`] for first WireGuard handshakes that are in progress.
+    /// Waits at most [`HANDSHAKE_TIMEOUT`] for first WireGuard handshakes that are in progress.
     /// Meanwhile, reapplies the networks whose peers' reachability changes.
     pub(super) async fn await_handshakes(self: &Arc<Self>) -> Result<(), NetworkError> {
         let begin = tokio::time::Instant::now();
@@ -134,10 +134,10 @@ impl Inner {
             });
             let awaits = awaits.await?;
             self.apply_stale().await?;
-            if !awaits || begin.elapsed() >= HANDSHAKE_MAX {
+            if !awaits || begin.elapsed() >= HANDSHAKE_TIMEOUT {
                 return Ok(());
             }
-            tokio::time::sleep(HANDSHAKE_LOOK).await;
+            tokio::time::sleep(HANDSHAKE_POLL_INTERVAL).await;
         }
     }
 

@@ -5,10 +5,10 @@
 //! enter, without relying on any firewall rule or route.
 
 mod device;
-pub(super) mod userspace;
+mod dialer;
 mod kernel;
 mod keys;
-mod dialer;
+pub(super) mod userspace;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,9 +18,9 @@ use swarm_proto::network::tunnel_port;
 
 pub(super) use self::device::Key;
 use self::device::{Change, LINK};
-use self::keys::Keys;
 use self::dialer::Dialer;
 pub(super) use self::dialer::Wanted;
+use self::keys::Keys;
 use super::host::family::Family;
 use super::host::netns::{Netns, run_in};
 use super::host::route::Link;

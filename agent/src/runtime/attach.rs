@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::shim::exec::{frame, take_frame};
 use super::{ExecInput, ExecOutput, ExecSession};
-use crate::timing::SHIM_MAX;
+use crate::timing::SHIM_TIMEOUT;
 
 /// Channel capacity in each direction, in chunks.
 const QUEUE: usize = 4;
@@ -70,7 +70,7 @@ impl Attachment {
             stream.write_all(line.as_bytes()).await?;
             stream.read_exact(&mut response).await
         };
-        tokio::time::timeout(SHIM_MAX, handshake).await??;
+        tokio::time::timeout(SHIM_TIMEOUT, handshake).await??;
         if &response != b"ok \n" {
             return Err(io::Error::other("the shim rejected the attach request"));
         }

@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use super::shim::exec::{self, ExecRequest, MAX_FRAME, frame, take_frame};
 use super::shim::stdio;
 use super::{ExecConfig, ExecInput, ExecOutput, ExecSession, RuntimeError};
-use crate::process::{Process, everybody, kill_family};
-use crate::timing::SHIM_MAX;
+use crate::process::{Process, all_pids, kill_family};
+use crate::timing::SHIM_TIMEOUT;
 
 /// Channel capacity in each direction, in chunks.
 const QUEUE: usize = 4;
@@ -116,14 +116,17 @@ pub(super) async fn start(
         // Closing the socket makes the shim kill the process, if it is still running, and exit.
         drop(channel);
         let pid = shim.id().and_then(|pid| Process::find(pid.cast_signed()));
-        match tokio::time::timeout(SHIM_MAX, shim.wait()).await {
+        match tokio::time::timeout(SHIM_TIMEOUT, shim.wait()).await {
             Ok(Ok(_)) => {}
             Ok(Err(err)) => tracing::warn!(%err, "cannot wait for exec shim"),
             // The container can stop a process (SIGSTOP) while that process is entering it.
             Err(_) => {
-                let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, everybody));
+                let kill = move || pid.map_or(Ok(()), |pid| kill_family(pid, all_pids));
                 let killed = tokio::task::spawn_blocking(kill).await;
-                tracing::warn!(?killed, "killed an exec process that was stuck entering the container");
+                tracing::warn!(
+                    ?killed,
+                    "killed an exec process that was stuck entering the container"
+                );
             }
         }
         // The shim may itself have been killed, so kill the process from here too.
@@ -271,7 +274,11 @@ impl Streams {
                 stdout: pipe::Receiver::from_owned_fd_unchecked(terminal)?,
                 stderr: None,
             },
-            _ => return Err(io::Error::other("the exec shim sent an incomplete set of streams")),
+            _ => {
+                return Err(io::Error::other(
+                    "the exec shim sent an incomplete set of streams",
+                ));
+            }
         };
         Ok(Some(streams))
     }

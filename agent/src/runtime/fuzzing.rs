@@ -66,7 +66,8 @@ impl Scratch {
         };
         let dir = dir.expect("a directory can be made");
         fs::create_dir(dir.path().join("victim")).expect("it is empty");
-        fs::write(dir.path().join("victim/file"), "untouched").expect("the scratch directory is accessible");
+        fs::write(dir.path().join("victim/file"), "untouched")
+            .expect("the scratch directory is accessible");
         Self { dir }
     }
 
@@ -88,9 +89,17 @@ impl Scratch {
             .collect();
         names.sort();
         assert_eq!(names, ["archive", "fs", "victim"]);
-        assert_eq!(fs::read_dir(path("victim")).expect("the scratch directory is accessible").count(), 1);
+        assert_eq!(
+            fs::read_dir(path("victim"))
+                .expect("the scratch directory is accessible")
+                .count(),
+            1
+        );
         let victim = path("victim/file");
-        assert_eq!(fs::read(&victim).expect("the scratch directory is accessible"), b"untouched");
+        assert_eq!(
+            fs::read(&victim).expect("the scratch directory is accessible"),
+            b"untouched"
+        );
         let meta = fs::symlink_metadata(&victim).expect("the scratch directory is accessible");
         assert_eq!((meta.nlink(), meta.mode() & 0o7777 & 0o111), (1, 0));
         remove_tree(&path("fs")).expect("the scratch directory is accessible");
@@ -144,7 +153,9 @@ fn with_checksums(data: &[u8]) -> Vec<u8> {
 
 fn gzip(data: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    encoder.write_all(data).expect("writing to memory cannot fail");
+    encoder
+        .write_all(data)
+        .expect("writing to memory cannot fail");
     encoder.finish().expect("writing to memory cannot fail")
 }
 

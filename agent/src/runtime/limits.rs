@@ -83,12 +83,7 @@ fn changes(resources: &Value) -> Vec<Change> {
         ));
     }
     for (value, what, older, newer) in [
-        (
-            &cpu["cpus"],
-            "the CPU set",
-            "cpuset.cpus",
-            "cpuset.cpus",
-        ),
+        (&cpu["cpus"], "the CPU set", "cpuset.cpus", "cpuset.cpus"),
         (
             &cpu["mems"],
             "the memory node set",

@@ -3,6 +3,6 @@
 
 pub(crate) mod file;
 pub(crate) mod follow;
+pub(crate) mod metadata;
 pub(crate) mod retained;
 pub(crate) mod send;
-pub(crate) mod metadata;

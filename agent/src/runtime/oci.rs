@@ -5,13 +5,13 @@
 //! exit status) and a directory `ID/` under `run` (sockets and PIDs, lost on reboot).
 
 mod byte_stream;
+mod create;
 mod etc;
 mod images;
 mod in_use;
-mod create;
-mod standalone;
 mod remove;
 mod shims;
+mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -42,7 +42,7 @@ use super::{
     LogStream, Runtime, RuntimeError, exec,
 };
 use crate::owner::Owner;
-use crate::timing::{IMAGE_UNUSED, MAKE_MAX, REGISTRY_SILENCE_MAX};
+use crate::timing::{CREATE_TIMEOUT, REGISTRY_READ_TIMEOUT, UNUSED_IMAGE_TTL};
 
 /// The exit status reported when the shim was killed and the real status is unknown.
 const UNKNOWN_EXIT: Exit = Exit {
@@ -116,10 +116,10 @@ impl RuntimeConfig {
             images: ImageLimits {
                 layer_bytes: 16 << 30,
                 unpacked_bytes: 64 << 30,
-                unused_for: IMAGE_UNUSED,
-                registry_timeout: REGISTRY_SILENCE_MAX,
+                unused_for: UNUSED_IMAGE_TTL,
+                registry_timeout: REGISTRY_READ_TIMEOUT,
             },
-            create_timeout: MAKE_MAX,
+            create_timeout: CREATE_TIMEOUT,
             cgroup_parent: "swarm".to_owned(),
         }
     }
@@ -309,7 +309,9 @@ impl Runtime for OciRuntime {
     async fn create(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         if !swarm_proto::id::is_id(owner.as_str()) {
-            return Err(RuntimeError::InvalidConfig(format!("invalid container ID: {owner}")));
+            return Err(RuntimeError::InvalidConfig(format!(
+                "invalid container ID: {owner}"
+            )));
         }
         let lock = self.step_lock(owner);
         let _step = lock.lock().await;

@@ -12,7 +12,7 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::timing::STARTED_AFTER;
+use crate::timing::STARTUP_CPU_TIME;
 
 /// The effect that a signal would have if it were sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ fn is_starting(stat: &str) -> bool {
     let busy = matches!(fields.next(), Some("R" | "D"));
     let ticks: u64 = fields.skip(10).take(2).flat_map(str::parse::<u64>).sum();
     // `/proc` reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
-    busy && Duration::from_millis(ticks * 10) < STARTED_AFTER
+    busy && Duration::from_millis(ticks * 10) < STARTUP_CPU_TIME
 }
 
 #[cfg(test)]
@@ -125,13 +125,19 @@ mod tests {
     fn a_handler_is_trusted_once_its_program_has_slept_or_worked_for_a_while() {
         assert_eq!(effect(0, TERM, "", &stat("R", 3, 2)), SignalEffect::Early);
         assert_eq!(effect(0, TERM, "", &stat("D", 60, 39)), SignalEffect::Early);
-        assert_eq!(effect(0, TERM, "", &stat("R", 60, 40)), SignalEffect::Handled);
+        assert_eq!(
+            effect(0, TERM, "", &stat("R", 60, 40)),
+            SignalEffect::Handled
+        );
         assert_eq!(effect(0, TERM, "", &stat("T", 3, 2)), SignalEffect::Handled);
     }
 
     #[test]
     fn a_process_that_cannot_be_inspected_counts_as_ready() {
-        assert_eq!(effect_from_proc("", "", "", libc::SIGTERM), SignalEffect::Handled);
+        assert_eq!(
+            effect_from_proc("", "", "", libc::SIGTERM),
+            SignalEffect::Handled
+        );
         for odd in [-1, 0, 65] {
             assert_eq!(
                 effect_from_proc(&status(0, 0), "", &stat("R", 0, 0), odd),
@@ -139,7 +145,10 @@ mod tests {
             );
         }
         assert_eq!(effect(0, TERM, "", ""), SignalEffect::Handled);
-        assert_eq!(signal_effect(i32::MAX, libc::SIGTERM), SignalEffect::Handled);
+        assert_eq!(
+            signal_effect(i32::MAX, libc::SIGTERM),
+            SignalEffect::Handled
+        );
         // Uses a child rather than the test process, whose threads briefly block all signals while
         // spawning other threads.
         let mut asleep = std::process::Command::new("sleep")

@@ -8,7 +8,9 @@ use std::process::{Command, Stdio};
 use std::time::SystemTime;
 
 use super::cgroup;
-use super::standalone::{ContainerStats, CpuStats, DiskStats, LinkStats, MemoryStats, ProcessTable};
+use super::standalone::{
+    ContainerStats, CpuStats, DiskStats, LinkStats, MemoryStats, ProcessTable,
+};
 
 /// Nanoseconds per clock tick (`USER_HZ` is 100).
 const TICK: u64 = 10_000_000;

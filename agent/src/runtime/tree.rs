@@ -146,7 +146,9 @@ pub(super) fn make_dirs(
         }
     }
     match lstat(&root, path)? {
-        Some(stat) if kind(&stat) != libc::S_IFDIR => Err(with_path(path, nix::Error::ENOTDIR.into())),
+        Some(stat) if kind(&stat) != libc::S_IFDIR => {
+            Err(with_path(path, nix::Error::ENOTDIR.into()))
+        }
         _ => Ok(()),
     }
 }

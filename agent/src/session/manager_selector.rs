@@ -80,7 +80,9 @@ impl ManagerSelector {
     pub(crate) fn register_timeout(&self) -> Duration {
         let rounds = self.failures.values().map(|(count, _)| *count).min();
         let factor = 1 << rounds.unwrap_or(0).min(10);
-        REGISTER_TIMEOUT.saturating_mul(factor).min(REGISTER_TIMEOUT_MAX)
+        REGISTER_TIMEOUT
+            .saturating_mul(factor)
+            .min(REGISTER_TIMEOUT_MAX)
     }
 
     /// Returns the delay before the next attempt: zero while some manager has not failed, then

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::prepare::{create, pull, sandbox};
-use super::status_cache::{StatusCache, TaskView};
 use super::expanded::{Expanded, expand};
-use super::health;
-use super::machine::{Action, Event, Machine, Prepare, StepFailure, DesiredState};
-use super::spec::stop_grace;
 use super::fair_lock::FairLock;
+use super::health;
+use super::machine::{Action, DesiredState, Event, Machine, Prepare, StepFailure};
+use super::spec::stop_grace;
+use super::status_cache::{StatusCache, TaskView};
 use crate::assignments::state::networks_of;
 use crate::assignments::store::{LocalStore, WriteBatch};
 use crate::assignments::tables::Programmed;
@@ -34,7 +34,7 @@ use crate::network::{Dataplane, Sandbox};
 use crate::owner::Owner;
 use crate::runtime::{Exit, Runtime, RuntimeError};
 use crate::session::reporter::Reporter;
-use crate::timing::{SHUTDOWN_TIMEOUT, KILL_TIMEOUT, RETRY, RETRY_MAX, WITHDRAWAL_TIMEOUT};
+use crate::timing::{KILL_TIMEOUT, RETRY, RETRY_MAX, SHUTDOWN_TIMEOUT, WITHDRAWAL_TIMEOUT};
 use crate::volumes::TaskVolumes;
 
 /// Mutual exclusion between pulls and image garbage collection.
@@ -185,7 +185,10 @@ pub(crate) async fn drive(
     }
     driver.stop.cancel();
     let finish = async { while driver.steps.next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, finish)
+        .await
+        .is_err()
+    {
         tracing::warn!("steps did not finish before shutdown; the next start resumes them");
     }
     false
@@ -392,9 +395,10 @@ impl Driver {
                 self.step("drain", async move {
                     let notify = |count| drop(notes.send(Event::StillServing(count)));
                     let gone = async {
-                        let callers_gone =
-                            deps.dataplane.callers_gone(&owner, stop_grace(&task), &notify);
-                        callers_gone.await;
+                        let drain_sandbox =
+                            deps.dataplane
+                                .drain_sandbox(&owner, stop_grace(&task), &notify);
+                        drain_sandbox.await;
                     };
                     tokio::select! {
                         () = stop.cancelled() => Done::Nothing,
@@ -411,14 +415,16 @@ impl Driver {
                     }
                     let grace = stop_grace(&task);
                     let call = deps.runtime.stop(&owner, grace);
-                    Done::Event(match tokio::time::timeout(grace + KILL_TIMEOUT, call).await {
-                        Ok(Ok(exit)) => Event::Stopped(exit),
-                        Ok(Err(error)) => Event::StopStuck(error.to_string()),
-                        Err(_) => Event::StopStuck(format!(
-                            "still there {} s after SIGKILL",
-                            KILL_TIMEOUT.as_secs()
-                        )),
-                    })
+                    Done::Event(
+                        match tokio::time::timeout(grace + KILL_TIMEOUT, call).await {
+                            Ok(Ok(exit)) => Event::Stopped(exit),
+                            Ok(Err(error)) => Event::StopStuck(error.to_string()),
+                            Err(_) => Event::StopStuck(format!(
+                                "still there {} s after SIGKILL",
+                                KILL_TIMEOUT.as_secs()
+                            )),
+                        },
+                    )
                 });
             }
             Action::RemoveSandbox => {
@@ -442,7 +448,7 @@ impl Driver {
                 let stop = self.stop.clone();
                 let ended = log_owner(&task, self.machine.status());
                 self.step("remove container", async move {
-                    if let Err(error) = deps.runtime.keep_log(&ended).await {
+                    if let Err(error) = deps.runtime.retain_log(&ended).await {
                         tracing::warn!(%error, "cannot retain the log of an ended task");
                     }
                     for attempt in 0.. {

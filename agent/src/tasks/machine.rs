@@ -339,7 +339,10 @@ impl Machine {
     /// Whether the container's main process is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        matches!(self.container, ContainerStep::Running | ContainerStep::Stopping)
+        matches!(
+            self.container,
+            ContainerStep::Running | ContainerStep::Stopping
+        )
     }
 
     /// Handles an event and returns the resulting actions.
@@ -445,7 +448,9 @@ impl Machine {
                 }
             }
             Event::OutOfRotation => self.out_of_rotation = Some(true),
-            Event::Exited(exit) if self.container == ContainerStep::Stopping => self.exit = Some(exit),
+            Event::Exited(exit) if self.container == ContainerStep::Stopping => {
+                self.exit = Some(exit)
+            }
             Event::Exited(exit) => self.exited(exit),
             Event::Stopped(exit) => {
                 self.exit.get_or_insert(exit);
@@ -566,7 +571,10 @@ impl Machine {
             actions.push(Action::CancelPrepare);
         }
         match self.container {
-            ContainerStep::Creating | ContainerStep::Starting | ContainerStep::Stopping | ContainerStep::Removing => return,
+            ContainerStep::Creating
+            | ContainerStep::Starting
+            | ContainerStep::Stopping
+            | ContainerStep::Removing => return,
             ContainerStep::Running
                 if self.ends_gracefully() && self.target.networks > 0 && !self.target.withdrawn =>
             {
@@ -576,7 +584,9 @@ impl Machine {
                 }
                 return;
             }
-            ContainerStep::Running if self.out_of_rotation == Some(false) && !self.target.removed => {
+            ContainerStep::Running
+                if self.out_of_rotation == Some(false) && !self.target.removed =>
+            {
                 if !self.awaiting_withdrawal {
                     self.awaiting_withdrawal = true;
                     actions.push(Action::AwaitOutOfRotation);

@@ -12,8 +12,8 @@ use swarm_proto::v1::{ContainerStatus, Reason, Task, TaskState, TaskStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::driver::{Deps, Assignment, drive, pause};
-use super::machine::{Machine, DesiredState};
+use super::driver::{Assignment, Deps, drive, pause};
+use super::machine::{DesiredState, Machine};
 use super::spec::stop_grace;
 use crate::assignments::store::{TaskRecord, WriteBatch};
 use crate::owner::Owner;
@@ -59,7 +59,12 @@ pub(super) async fn drive_or_fail(
         };
         // A partly created container is not listed, but must still be removed with the task.
         let container = Some(ContainerState::Created);
-        machine = Machine::new(id.clone(), DesiredState::of(&task, removed), &record, container);
+        machine = Machine::new(
+            id.clone(),
+            DesiredState::of(&task, removed),
+            &record,
+            container,
+        );
     }
 }
 

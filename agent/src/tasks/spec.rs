@@ -13,7 +13,7 @@ use swarm_proto::v1::{ContainerSpec, PortConfig, PublishMode, Task};
 use swarm_proto::{NetworkId, NodeId};
 
 use crate::assignments::state::AssignmentState;
-use crate::network::names::resolvconf::ResolvConf;
+use crate::network::dns::resolvconf::ResolvConf;
 use crate::network::{Sandbox, SandboxAttachment, SandboxSpec};
 use crate::owner::Owner;
 use crate::runtime::ContainerConfig;

@@ -18,10 +18,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::driver::{Deps, Assignment};
-use super::machine::{Machine, DesiredState};
+use super::driver::{Assignment, Deps};
+use super::machine::{DesiredState, Machine};
 use super::recovery::drive_or_fail;
-use crate::assignments::state::{AssignmentSet, AssignmentState, Plan, SetError, apply, networks_of};
+use crate::assignments::state::{
+    AssignmentSet, AssignmentState, Plan, SetError, apply, networks_of,
+};
 use crate::assignments::store::{LocalState, TaskRecord, WriteBatch};
 use crate::assignments::tables::Goal;
 use crate::owner::Owner;
@@ -297,7 +299,7 @@ impl Runner {
         if self.actors.is_empty()
             && let Some(done) = self.leaving.take()
         {
-            let kept = self.deps.runtime.kept_logs().into_iter();
+            let kept = self.deps.runtime.retained_logs().into_iter();
             let kept: Vec<String> = kept.map(|task| task.id).collect();
             if let Err(error) = self.deps.runtime.drop_logs(&kept).await {
                 tracing::error!(%error, "cannot delete the retained task logs");

@@ -341,7 +341,10 @@ async fn ports_follow_the_table_and_connections_stay() {
     lab.set_network(&view).await;
     for udp in [false, true] {
         for _ in 0..6 {
-            assert_eq!(request(&lab.switch(), "192.0.2.1:8080", udp).unwrap().0, "two");
+            assert_eq!(
+                request(&lab.switch(), "192.0.2.1:8080", udp).unwrap().0,
+                "two"
+            );
         }
     }
     edit(&mut view, 12, |row| row.ready = false);

@@ -3,10 +3,10 @@
 #![allow(clippy::disallowed_methods, reason = "tests may panic")]
 
 mod bridges;
+mod dns;
 mod drain;
 mod ingress;
 mod ipv6;
 mod lab;
-mod dns;
-mod traffic;
 mod repair;
+mod traffic;

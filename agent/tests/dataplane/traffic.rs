@@ -454,7 +454,11 @@ async fn nothing_of_the_overlay_is_flooded_onto_the_underlay() {
             carried += 1;
             let inner = &frame[50..];
             assert_eq!(inner[0] & 1, 0, "a flooded frame");
-            assert_eq!(inner[..3], [2, 0x42, 10], "a frame to an unknown MAC address");
+            assert_eq!(
+                inner[..3],
+                [2, 0x42, 10],
+                "a frame to an unknown MAC address"
+            );
             assert_eq!(inner[12..14], [8, 0], "only IP is carried");
         }
     }

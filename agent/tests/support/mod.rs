@@ -244,7 +244,11 @@ fn serve(stream: &TcpStream, state: &Mutex<RegistryState>) {
     }
 }
 
-fn inject(fault: &Fault, mut stream: &TcpStream, state: &Mutex<RegistryState>) -> std::io::Result<()> {
+fn inject(
+    fault: &Fault,
+    mut stream: &TcpStream,
+    state: &Mutex<RegistryState>,
+) -> std::io::Result<()> {
     let over = || Err(std::io::ErrorKind::ConnectionAborted.into());
     let json = "Content-Type: application/json";
     match fault {

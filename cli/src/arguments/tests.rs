@@ -3,7 +3,7 @@
 mod compat;
 
 use super::*;
-use crate::{Command, ClusterCommand, service};
+use crate::{ClusterCommand, Command, service};
 
 fn read(words: &[&str]) -> Result<Cli, String> {
     let words = ["swarm"].iter().chain(words).map(OsString::from);

@@ -44,7 +44,9 @@ pub async fn key(flags: UnlockKey, daemon: &Daemon) -> Result {
         .into_inner()
         .key;
     if key.is_empty() {
-        return Err("no unlock key is set: run `swarm cluster update --autolock` to create one".into());
+        return Err(
+            "no unlock key is set: run `swarm cluster update --autolock` to create one".into(),
+        );
     }
     if flags.quiet {
         return output::line(&key);

@@ -349,7 +349,11 @@ impl Rollout<'_> {
         if after.build == build {
             Ok(())
         } else {
-            Err(format!("the node reverted to its previous build: {}", after.last_trial).into())
+            Err(format!(
+                "the node reverted to its previous build: {}",
+                after.last_trial
+            )
+            .into())
         }
     }
 
@@ -358,7 +362,10 @@ impl Rollout<'_> {
         let healthy_since = RefCell::new(None);
         let last = retry_within(self.trial_time(), async || {
             let since = healthy_since.take();
-            let now = self.probe(node).await.map_err(|_| "the node does not respond")?;
+            let now = self
+                .probe(node)
+                .await
+                .map_err(|_| "the node does not respond")?;
             if now.start == before.start {
                 return Err("swarmd has not restarted".into());
             }
@@ -426,7 +433,10 @@ impl Rollout<'_> {
         let mut left = Vec::new();
         for (at, (node, before)) in done.iter().enumerate().rev() {
             let Err(failure) = self.replace(node, before).await else {
-                output::warn(&format!("{}: rolled back to the previous build", node.hostname()));
+                output::warn(&format!(
+                    "{}: rolled back to the previous build",
+                    node.hostname()
+                ));
                 continue;
             };
             output::warn(&format!("{}: {}", node.hostname(), text(failure)));

@@ -158,14 +158,18 @@ impl<'a> Context<'a> {
         if let Some(below) = text.strip_prefix('~') {
             let home = self.variable(0, "HOME").unwrap_or_default();
             return match below {
-                _ if !home.starts_with('/') => Err("`~` requires the HOME variable to be set".to_owned()),
+                _ if !home.starts_with('/') => {
+                    Err("`~` requires the HOME variable to be set".to_owned())
+                }
                 "" => Ok(PathBuf::from(home)),
                 below if below.starts_with('/') => Ok(clean(Path::new(&(home + below)))),
                 _ => Err("`~user` is not supported: use `~/`, e.g. ~/data".to_owned()),
             };
         }
         let sources = self.sources.borrow();
-        let dir = sources.get(location.source as usize).map(|source| &source.dir);
+        let dir = sources
+            .get(location.source as usize)
+            .map(|source| &source.dir);
         Ok(clean(
             &dir.map_or_else(|| PathBuf::from(text), |dir| dir.join(text)),
         ))

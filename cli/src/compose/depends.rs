@@ -50,7 +50,10 @@ pub fn dependencies<'a>(service: &Fields<'a>) -> Vec<DependsOn<'a>> {
             }
         }
     }
-    let known: BTreeSet<String> = dependencies.iter().map(|dependency| dependency.service.clone()).collect();
+    let known: BTreeSet<String> = dependencies
+        .iter()
+        .map(|dependency| dependency.service.clone())
+        .collect();
     for link in service.items("links") {
         let Some(text) = link.text() else { continue };
         let (name, alias) = text.split_once(':').unwrap_or((text, text));
@@ -107,7 +110,9 @@ pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &B
         .collect();
     let mut jobs = BTreeMap::new();
     for pending in services.values_mut() {
-        pending.dependencies.retain(|dependency| exists(dependency, &names, inactive));
+        pending
+            .dependencies
+            .retain(|dependency| exists(dependency, &names, inactive));
         for dependency in &pending.dependencies {
             pending.spec.depends_on.push(Dependency {
                 service: names[&dependency.service].clone(),
@@ -126,7 +131,11 @@ pub fn resolve(services: &mut BTreeMap<String, PendingService<'_>>, inactive: &B
     report_cycle(services);
 }
 
-fn exists(dependency: &DependsOn<'_>, names: &BTreeMap<String, String>, inactive: &BTreeSet<String>) -> bool {
+fn exists(
+    dependency: &DependsOn<'_>,
+    names: &BTreeMap<String, String>,
+    inactive: &BTreeSet<String>,
+) -> bool {
     let name = &dependency.service;
     let exists = names.contains_key(name);
     if !exists && dependency.is_required {
@@ -156,9 +165,12 @@ fn as_job(name: &str, pending: &mut PendingService<'_>, waiting: &Field<'_>) {
     });
     let restart = pending.spec.task.as_ref().and_then(|task| task.restart);
     if restart.is_some_and(|policy| policy.condition() == RestartCondition::Any) {
-        waiting.problem(format!("{name} never completes: set its restart: on-failure"));
+        waiting.problem(format!(
+            "{name} never completes: set its restart: on-failure"
+        ));
     }
-    pending.field
+    pending
+        .field
         .warn("runs as a job, because another service waits for it to complete");
 }
 
@@ -199,8 +211,7 @@ fn report_cycle(services: &BTreeMap<String, PendingService<'_>>) {
         if let Some(start) = path.iter().position(|seen| *seen == next.service) {
             path.push(&next.service);
             let shown = path[start..].join(" → ");
-            next.field
-                .problem(format!("dependency cycle: {shown}"));
+            next.field.problem(format!("dependency cycle: {shown}"));
             return;
         }
         path.push(&next.service);

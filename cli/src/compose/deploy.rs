@@ -12,8 +12,8 @@ use swarm_proto::v1::{
 };
 
 use super::fields::{Field, Fields};
-use crate::service::host::gpus;
 use crate::service::autoscale::silence;
+use crate::service::host::gpus;
 
 /// The keys of `deploy`. `autoscale`, `on_silence` and `schedule` are extensions of Compose.
 pub const KEYS: [&str; 12] = [
@@ -50,10 +50,7 @@ fn either<'a, T: PartialEq>(
         && old_value.is_some()
         && new_value != old_value
     {
-        old.problem(format!(
-            "conflicts with {}: remove one of them",
-            new.key
-        ));
+        old.problem(format!("conflicts with {}: remove one of them", new.key));
     }
     new_value.or(old_value)
 }
@@ -143,7 +140,9 @@ impl<'a> Deploy<'a> {
             requests: number("requests").unwrap_or(0),
         };
         if fields.get("max").is_none() {
-            fields.field.problem("must set max, the maximum number of replicas");
+            fields
+                .field
+                .problem("must set max, the maximum number of replicas");
         }
         Some(Autoscale {
             min: number("min").unwrap_or(1),
@@ -312,7 +311,9 @@ impl<'a> Deploy<'a> {
         let preference = |item: Field<'_>| {
             let spread = item.map(&["spread"]).text("spread");
             if spread.is_empty() {
-                item.invalid("must name the label to spread tasks over, e.g. spread: node.labels.zone");
+                item.invalid(
+                    "must name the label to spread tasks over, e.g. spread: node.labels.zone",
+                );
             }
             PlacementPreference {
                 preference: Some(placement_preference::Preference::Spread(SpreadOver {

@@ -128,10 +128,7 @@ impl<'a> Field<'a> {
     }
 
     pub fn cpus(&self) -> Option<i64> {
-        self.read(
-            "must be a number of CPUs, e.g. 0.5",
-            human::parse_cpus,
-        )
+        self.read("must be a number of CPUs, e.g. 0.5", human::parse_cpus)
     }
 
     /// Parses an octal file mode. Unquoted, it needs a leading zero, or YAML would make it decimal.

@@ -24,7 +24,9 @@ impl Interpolator<'_> {
     /// Interpolates to the end of the string or, inside braces (`depth > 0`), to the closing brace.
     fn part(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         if depth > DEPTH_MAX {
-            return Err(format!("variables are nested more than {DEPTH_MAX} levels deep"));
+            return Err(format!(
+                "variables are nested more than {DEPTH_MAX} levels deep"
+            ));
         }
         let mut filled = String::new();
         loop {
@@ -79,7 +81,8 @@ impl Interpolator<'_> {
 
     fn braced(&mut self, rest: &mut &str, depth: usize, is_used: bool) -> Result<String, String> {
         let name = name(rest);
-        let invalid = || "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}".to_owned();
+        let invalid =
+            || "`${` needs the name of a variable and `}`, e.g. ${TAG:-latest}".to_owned();
         if name.is_empty() {
             return Err(invalid());
         }

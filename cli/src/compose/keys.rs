@@ -101,7 +101,10 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
         "cpu_rt_runtime",
         "there is no real-time scheduling for containers: remove this key",
     ),
-    ("credential_spec", "it applies only to Windows: remove this key"),
+    (
+        "credential_spec",
+        "it applies only to Windows: remove this key",
+    ),
     (
         "external_links",
         "attach both services to the same external network, where DNS resolves their names",
@@ -118,10 +121,7 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
         "post_start",
         "start it from `command`, or as a service that has `depends_on`",
     ),
-    (
-        "pre_stop",
-        "handle `stop_signal` in the program instead",
-    ),
+    ("pre_stop", "handle `stop_signal` in the program instead"),
     (
         "provider",
         "services run only as containers: give the service an `image`",
@@ -144,7 +144,11 @@ pub const UNSUPPORTED: [(&str, &str); 17] = [
 /// Returns all keys that a service may have.
 pub fn service_keys() -> Vec<&'static str> {
     let refused = UNSUPPORTED.iter().map(|(key, _)| *key);
-    SUPPORTED.into_iter().chain(IGNORED).chain(refused).collect()
+    SUPPORTED
+        .into_iter()
+        .chain(IGNORED)
+        .chain(refused)
+        .collect()
 }
 
 /// Reports each unsupported key, unless its value is empty or false.

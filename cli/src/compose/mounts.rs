@@ -64,7 +64,8 @@ fn short(field: &Field<'_>, volumes: &Volumes) -> Option<Mount> {
             option if PROPAGATIONS.contains(&option) => {
                 option.clone_into(&mut mount.bind_propagation)
             }
-            _ => field.invalid("has an unknown option: valid options include ro, rw, nocopy and rslave"),
+            _ => field
+                .invalid("has an unknown option: valid options include ro, rw, nocopy and rslave"),
         }
     }
     Some(mount)
@@ -211,8 +212,9 @@ fn tmpfs(field: &Field<'_>) -> Option<Mount> {
             ("ro", "") => mount.read_only = true,
             // These are the defaults of every container tmpfs.
             ("rw" | "nosuid" | "nodev" | "noexec", "") => {}
-            _ => field
-                .invalid("has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m"),
+            _ => field.invalid(
+                "has an unknown option: valid options are size, mode and ro, e.g. /run:size=64m",
+            ),
         }
     }
     Some(mount)

@@ -127,7 +127,9 @@ fn is_plain(name: &str, others: &[u8]) -> bool {
 
 fn check_name(field: &Field<'_>, name: &str, is_good: bool, rule: &str) {
     if !is_good {
-        field.problem(format!("the name must consist of {rule} (it would be {name:?})"));
+        field.problem(format!(
+            "the name must consist of {rule} (it would be {name:?})"
+        ));
     }
 }
 
@@ -170,7 +172,9 @@ fn network(short: &str, field: &Field<'_>) -> Network {
         let message = format!(
             "the external network {name} does not exist: create it first with `swarm network create {name}`"
         );
-        let missing = field.context.deferred_problem(field.node.location, &field.key, message);
+        let missing = field
+            .context
+            .deferred_problem(field.node.location, &field.key, message);
         return Network {
             name,
             spec: Err(missing),
@@ -206,7 +210,10 @@ fn network(short: &str, field: &Field<'_>) -> Network {
 
 fn ipam(field: &Field<'_>) -> IpamOptions {
     let fields = field.map(&["config", "driver", "options"]);
-    if let Some(field) = fields.get("options").filter(|field| !field.is_empty_or_false()) {
+    if let Some(field) = fields
+        .get("options")
+        .filter(|field| !field.is_empty_or_false())
+    {
         field.problem("is not supported: remove this key");
     }
     let pool = |field: Field<'_>| {
@@ -283,9 +290,7 @@ fn file<'a>(short: &str, field: &Field<'a>, kind: ObjectKind) -> File<'a> {
     match (sources.next(), sources.next()) {
         (None, _) if !is_external && !field.node.is_null() && !field.is_map() => {}
         (None, _) if !is_external => {
-            field.problem(
-                "must have a source, e.g. file: ./password.txt, or external: true",
-            );
+            field.problem("must have a source, e.g. file: ./password.txt, or external: true");
         }
         (Some(_), Some(second)) => {
             second.problem("only one of file, environment and content can be given")
@@ -338,7 +343,8 @@ impl File<'_> {
             return Some((content, data));
         }
         if let Some(variable) = self.fields.get("environment") {
-            let value = context.variable(context.scope_of(variable.node.location), variable.text()?);
+            let value =
+                context.variable(context.scope_of(variable.node.location), variable.text()?);
             if value.is_none() {
                 variable.invalid("must name a variable that is set");
             }
@@ -348,7 +354,10 @@ impl File<'_> {
         let path = context.path(file.node.location, file.text()?);
         let read = |path: &Path| match context.read(path) {
             Ok(Some(data)) => Ok(data),
-            Ok(None) => Err(format!("the file {} does not exist", context.shown_path(path))),
+            Ok(None) => Err(format!(
+                "the file {} does not exist",
+                context.shown_path(path)
+            )),
             Err(message) => Err(format!("the file {} {message}", context.shown_path(path))),
         };
         match path.and_then(|path| read(&path)) {

@@ -207,7 +207,9 @@ fn options<'a>(field: &Field<'a>) -> Fields<'a> {
     ]);
     for key in ["interface_name", "link_local_ips", "mac_address"] {
         if let Some(field) = fields.get(key).filter(|field| !field.is_empty_or_false()) {
-            field.problem("is not supported: tasks are replaced over time, so address the service by name");
+            field.problem(
+                "is not supported: tasks are replaced over time, so address the service by name",
+            );
         }
     }
     fields

@@ -195,7 +195,8 @@ impl Reader<'_> {
                 match filled {
                     Ok(filled) => *text = filled,
                     Err(message) => {
-                        self.context.problem(node.location, &path.join("."), message);
+                        self.context
+                            .problem(node.location, &path.join("."), message);
                         node.value = Value::Invalid;
                     }
                 }
@@ -377,7 +378,8 @@ impl Reader<'_> {
                 match old.filter(|old| *old != self.context.shown(member.location)) {
                     Some(old) => {
                         let key = format!("{section}.{name}");
-                        let message = format!("this name is already defined at {old}: rename one of them");
+                        let message =
+                            format!("this name is already defined at {old}: rename one of them");
                         self.context.problem(member.location, &key, message);
                     }
                     None => drop(known.insert(name, member)),

@@ -85,11 +85,14 @@ pub fn service<'a>(
 }
 
 fn image(fields: &Fields<'_>) -> String {
-    let build = fields.get("build").filter(|build| !build.is_empty_or_false());
+    let build = fields
+        .get("build")
+        .filter(|build| !build.is_empty_or_false());
     let Some(image) = fields.get("image") else {
         match build {
-            Some(build) => build
-                .problem("is not supported: build and push the image, then set `image`"),
+            Some(build) => {
+                build.problem("is not supported: build and push the image, then set `image`")
+            }
             None => fields
                 .field
                 .problem("must have an image, e.g. image: nginx:1"),
@@ -101,12 +104,15 @@ fn image(fields: &Fields<'_>) -> String {
         image.invalid("must be an image reference, e.g. nginx:1");
     }
     if let Some(build) = build {
-        build.warn(format!("is ignored: {text} must already be in its registry"));
+        build.warn(format!(
+            "is ignored: {text} must already be in its registry"
+        ));
     }
     let policy = fields.get("pull_policy");
     // Only validated: images are resolved at each deployment and pulled by nodes that lack them.
-    policy
-        .and_then(|policy| policy.keyword(&[("always", ()), ("missing", ()), ("if_not_present", ())]));
+    policy.and_then(|policy| {
+        policy.keyword(&[("always", ()), ("missing", ()), ("if_not_present", ())])
+    });
     text
 }
 
@@ -116,7 +122,9 @@ fn container(fields: &Fields<'_>, image: String, objects: &Objects<'_>) -> Conta
         ("runtime", "runc"),
         ("userns_mode", "host"),
     ] {
-        fields.get(key).and_then(|field| field.keyword(&[(value, ())]));
+        fields
+            .get(key)
+            .and_then(|field| field.keyword(&[(value, ())]));
     }
     let context = fields.field.context;
     let (command, args) = program(fields);

@@ -235,7 +235,11 @@ impl Builder<'_> {
                 is_quoted,
             },
         };
-        let node = Node { location, value, mark };
+        let node = Node {
+            location,
+            value,
+            mark,
+        };
         self.remember(anchor, &node, 0)?;
         match self.wants_key() {
             true => self.key(text, !is_quoted && text == "<<", location),

@@ -327,7 +327,10 @@ fn networks(networking: &Networking) -> Result<(String, Map<String, Value>), Str
         }
         all.insert(name, endpoint);
     }
-    if !networking.network_alias.is_empty() || !networking.ip.is_empty() || !networking.ip6.is_empty() {
+    if !networking.network_alias.is_empty()
+        || !networking.ip.is_empty()
+        || !networking.ip6.is_empty()
+    {
         if mode.is_empty() {
             return Err("--ip and --network-alias require --network".to_owned());
         }

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use serde_json::Value;
 
 use self::pack::pack;
-use crate::engine::{ApiRequest, Engine, BodyReader, upload};
+use crate::engine::{ApiRequest, BodyReader, Engine, upload};
 use crate::failure::{Failure, Result};
 
 /// The directory bit of Go's `os.FileMode`.
@@ -70,8 +70,8 @@ impl Cp {
         {
             target.clone_into(&mut path);
         }
-        let archive =
-            engine.stream(ApiRequest::get(&["containers", container, "archive"]).with("path", &path));
+        let archive = engine
+            .stream(ApiRequest::get(&["containers", container, "archive"]).with("path", &path));
         let mut reader = BodyReader::of(archive.await?);
         let destination = self.destination.clone();
         blocking(move || {
@@ -156,7 +156,10 @@ async fn stat(container: &str, path: &str, engine: &Engine) -> Result<Option<Val
         }
         Err(failure) => return Err(failure),
     };
-    let text = response.headers().get(STAT).map(http::HeaderValue::as_bytes);
+    let text = response
+        .headers()
+        .get(STAT)
+        .map(http::HeaderValue::as_bytes);
     let decoded = base64::engine::general_purpose::STANDARD.decode(text.unwrap_or_default());
     let stat = decoded
         .ok()
@@ -213,7 +216,8 @@ fn target(
         Some(true) => {
             let whole = fs::canonicalize(source).unwrap_or_else(|_| source.to_owned());
             let name = source.file_name().or_else(|| whole.file_name());
-            let name = name.ok_or_else(|| format!("cannot determine the file name of {}", source.display()))?;
+            let name = name
+                .ok_or_else(|| format!("cannot determine the file name of {}", source.display()))?;
             Ok(Target {
                 directory: path.to_owned(),
                 name: name.to_string_lossy().into_owned(),
@@ -243,7 +247,9 @@ fn unpack(
         let missing = format!("no such directory: {}", destination.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, missing));
     };
-    let parent = destination.parent().filter(|parent| *parent != Path::new(""));
+    let parent = destination
+        .parent()
+        .filter(|parent| *parent != Path::new(""));
     extract::extract(archive, parent.unwrap_or(Path::new(".")), Some(name))
 }
 

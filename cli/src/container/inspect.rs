@@ -58,7 +58,10 @@ impl Inspect {
         for (_, collection, end) in wanted {
             let path = [*collection, name, end.trim_start_matches('/')];
             let path = &path[..if end.is_empty() { 2 } else { 3 }];
-            match engine.call(ApiRequest::get(path).flag("size", self.size)).await {
+            match engine
+                .call(ApiRequest::get(path).flag("size", self.size))
+                .await
+            {
                 Ok(found) => return Ok(found),
                 // On a worker or outside a swarm, swarm objects are unavailable (503).
                 Err(Failure::Engine { status, .. })

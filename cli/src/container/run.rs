@@ -96,7 +96,9 @@ pub async fn run(flags: Run, engine: &Engine) -> Result {
     .await
     .map_err(|failure| with_code(failure, EXIT_DAEMON_ERROR))?;
     if flags.detach {
-        let started = engine.call(ApiRequest::post(&["containers", &id, "start"])).await;
+        let started = engine
+            .call(ApiRequest::post(&["containers", &id, "start"]))
+            .await;
         started.map_err(not_started)?;
         return output::line(&id);
     }
@@ -226,7 +228,11 @@ impl Attachment<'_> {
         if let Some(error) = end["Error"]["Message"].as_str() {
             return Err(with_code(error.into(), EXIT_DAEMON_ERROR));
         }
-        exit(end["StatusCode"].as_i64().unwrap_or(i64::from(EXIT_DAEMON_ERROR)))
+        exit(
+            end["StatusCode"]
+                .as_i64()
+                .unwrap_or(i64::from(EXIT_DAEMON_ERROR)),
+        )
     }
 }
 

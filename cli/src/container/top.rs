@@ -22,7 +22,8 @@ impl Top {
     pub async fn run(self, engine: &Engine) -> Result {
         let options = self.ps_options.join(" ");
         let options = Some(options.as_str()).filter(|options| !options.is_empty());
-        let call = ApiRequest::get(&["containers", &self.container, "top"]).some("ps_args", options);
+        let call =
+            ApiRequest::get(&["containers", &self.container, "top"]).some("ps_args", options);
         let found = engine.call(call).await?;
         let words = |row: &Value| -> Vec<String> {
             let words = row.as_array().into_iter().flatten();

@@ -128,9 +128,9 @@ impl JsonLines {
                     continue;
                 }
                 let value = serde_json::from_slice(&line);
-                return value
-                    .map(Some)
-                    .map_err(|error| format!("invalid JSON in the response from swarmd: {error}").into());
+                return value.map(Some).map_err(|error| {
+                    format!("invalid JSON in the response from swarmd: {error}").into()
+                });
             }
             if self.read.len() > LINE_MAX {
                 return Err("a line in the response from swarmd is too long".into());

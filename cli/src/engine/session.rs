@@ -41,7 +41,11 @@ pub enum End {
 type Connection = TokioIo<Upgraded>;
 
 /// Relays data in both directions until the output ends.
-pub async fn relay(engine: &Engine, connection: Connection, options: &SessionOptions) -> Result<End> {
+pub async fn relay(
+    engine: &Engine,
+    connection: Connection,
+    options: &SessionOptions,
+) -> Result<End> {
     let (reader, sender) = tokio::io::split(connection);
     let terminal = options.tty && options.input;
     // Enter raw mode only now, so that Ctrl-C can still interrupt the connection setup.

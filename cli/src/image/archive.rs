@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _};
 
 use super::pull::Progress;
-use crate::engine::{ApiRequest, Engine, JsonLines, BodyReader, upload};
+use crate::engine::{ApiRequest, BodyReader, Engine, JsonLines, upload};
 use crate::failure::{Failure, Result};
 
 /// Load an image from a tar archive or STDIN

@@ -42,7 +42,9 @@ pub async fn run(flags: Events, by_users: bool, daemon: &Daemon) -> Result {
     let is_json = match flags.format.as_deref() {
         None => false,
         Some("json") => true,
-        Some(other) => return Err(format!("unknown format {other:?}: only json is supported").into()),
+        Some(other) => {
+            return Err(format!("unknown format {other:?}: only json is supported").into());
+        }
     };
     let given = ParsedFilters::parse(&flags.filter, FILTERS)?;
     let time = |flag: &str, text: Option<&str>| {

@@ -27,7 +27,9 @@ pub async fn run(flags: Status, daemon: &Daemon) -> Result {
     match flags.format.as_deref() {
         None => output::print(&text(&report))?,
         Some("json") => output::line(&as_json(&report).to_string())?,
-        Some(other) => return Err(format!("unknown format {other:?}: only json is supported").into()),
+        Some(other) => {
+            return Err(format!("unknown format {other:?}: only json is supported").into());
+        }
     }
     let is_error = |finding: &swarm_proto::v1::Finding| finding.severity() == Severity::Error;
     match report.findings.iter().any(is_error) {

@@ -97,7 +97,9 @@ fn new_nodes(text: &str) -> std::result::Result<NewNodes, String> {
 fn line(task: &TaskForecast) -> String {
     let name = &task.name;
     match (task.from.as_str(), task.to.as_str()) {
-        (_, "") if !task.waits.is_empty() => format!("{name} could not be scheduled: {}", task.waits),
+        (_, "") if !task.waits.is_empty() => {
+            format!("{name} could not be scheduled: {}", task.waits)
+        }
         ("", "") => format!("{name} would be removed"),
         (from, "") => format!("{name} on {from} would be removed"),
         ("", to) => format!("{name} would start on {to}"),
@@ -149,7 +151,10 @@ mod tests {
         );
         assert_eq!(new_nodes("512m").unwrap().count, 1);
         for invalid in ["", "x", "2x", "ax8GB", "2x8GB/many"] {
-            assert!(new_nodes(invalid).unwrap_err().contains("2x8GB/4"), "{invalid}");
+            assert!(
+                new_nodes(invalid).unwrap_err().contains("2x8GB/4"),
+                "{invalid}"
+            );
         }
     }
 }

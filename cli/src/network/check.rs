@@ -36,10 +36,9 @@ fn request(ends: &[String]) -> Result<CheckNetworksRequest> {
         [] | ["all"] => Ok(CheckNetworksRequest::default()),
         [from, to] if to != "-" => {
             let (to, port) = to.split_once(':').unwrap_or((to, "0"));
-            let port: u16 = port
-                .trim_end_matches("/tcp")
-                .parse()
-                .map_err(|_| format!("invalid port {port:?}: it must be a TCP port from 1 to 65535"))?;
+            let port: u16 = port.trim_end_matches("/tcp").parse().map_err(|_| {
+                format!("invalid port {port:?}: it must be a TCP port from 1 to 65535")
+            })?;
             Ok(CheckNetworksRequest {
                 from: from.to_owned(),
                 to: to.to_owned(),
@@ -61,7 +60,8 @@ pub async fn run(flags: Check, daemon: &Daemon) -> Result {
         .check_networks(request(&flags.ends)?)
         .await?
         .into_inner();
-    report.paths
+    report
+        .paths
         .sort_by_key(|path| std::cmp::Reverse(state(path)));
     match flags.format {
         Some(_) => output::line(&as_json(&report).to_string())?,

@@ -229,7 +229,8 @@ mod tests {
             let filters: Vec<_> = filters.iter().map(|&filter| filter.to_owned()).collect();
             matches(
                 &line,
-                &ParsedFilters::parse(&filters, &["id", "name", "driver", "scope", "label"]).unwrap(),
+                &ParsedFilters::parse(&filters, &["id", "name", "driver", "scope", "label"])
+                    .unwrap(),
             )
         };
         assert!(ok(&[]));

@@ -61,7 +61,9 @@ pub async fn run(flags: Update, daemon: &Daemon) -> Result {
         .policy()
         .is_some_and(|policy| policy.allow.is_empty())
     {
-        output::warn("No rules are left, so all connections are denied. Use --allow-all to allow them.");
+        output::warn(
+            "No rules are left, so all connections are denied. Use --allow-all to allow them.",
+        );
     }
     // A rule may name a service that does not exist yet, but a typo is more likely.
     let mut unknown: BTreeSet<&str> = rules.iter().flat_map(Rule::services).collect();

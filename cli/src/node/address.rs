@@ -26,5 +26,8 @@ pub async fn run(flags: SetAddress, daemon: &Daemon) -> Result {
         data_path_addr: flags.data_path_addr.unwrap_or_default(),
     };
     let now = daemon.recovery().set_addresses(request).await?.into_inner();
-    output::line(&format!("This node's address is now {}.", now.advertise_addr))
+    output::line(&format!(
+        "This node's address is now {}.",
+        now.advertise_addr
+    ))
 }

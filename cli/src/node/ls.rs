@@ -102,7 +102,10 @@ fn row(node: &Node, own: &str) -> Row {
         ("ManagerStatus", manager),
     ])
     .with("Self", Value::Bool(node.id == own))
-    .with("Status", capitalize(json::node_state(status.state())).into())
+    .with(
+        "Status",
+        capitalize(json::node_state(status.state())).into(),
+    )
     .with_labels(spec.annotations.unwrap_or_default().labels)
 }
 

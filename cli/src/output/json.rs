@@ -253,7 +253,7 @@ pub fn service(service: &Service) -> Value {
                 .done(),
         );
     }
-    if let Some(run) = service.present_run() {
+    if let Some(run) = service.current_run() {
         let begun = rfc3339(run.started_at.as_ref());
         let status = json!({"JobIteration": {"Index": run.number}, "LastExecution": begun});
         fields = fields.put("JobStatus", status);

@@ -131,7 +131,9 @@ impl Template {
                     let items: Vec<(Value, Value)> = match self.value(pipeline, dot, scope)? {
                         Value::Array(items) => {
                             let numbered = items.into_iter().enumerate();
-                            numbered.map(|(position, item)| (position.into(), item)).collect()
+                            numbered
+                                .map(|(position, item)| (position.into(), item))
+                                .collect()
                         }
                         Value::Object(map) => map
                             .into_iter()

@@ -65,7 +65,9 @@ fn show(schedule: Option<BackupSchedule>) -> Result {
         dir, every, keep, ..
     }) = schedule
     else {
-        return output::line("No backups are scheduled. Run `swarm backup FILE` to create one now.");
+        return output::line(
+            "No backups are scheduled. Run `swarm backup FILE` to create one now.",
+        );
     };
     let every = show_duration(
         every
@@ -93,7 +95,8 @@ async fn write(path: &Path, passphrase: String, daemon: &Daemon) -> Result {
     if path == Path::new("-") {
         return terminal::write(&encrypted);
     }
-    replace(path, &encrypted).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    replace(path, &encrypted)
+        .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     output::line(&format!(
         "Swarm state saved to {}. Volume data is not included.",
         path.display()

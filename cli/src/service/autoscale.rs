@@ -104,7 +104,11 @@ pub fn show_silence(policy: SilencePolicy) -> String {
 }
 
 /// Applies the flags to `spec`. The caller has already applied a fixed replica count.
-pub fn set(spec: &mut ServiceSpec, flags: &AutoscaleFlags, replicas: Option<Replicas>) -> Result<(), String> {
+pub fn set(
+    spec: &mut ServiceSpec,
+    flags: &AutoscaleFlags,
+    replicas: Option<Replicas>,
+) -> Result<(), String> {
     if let Some(policy) = flags.on_silence {
         spec.task.get_or_insert_default().silence =
             Some(policy).filter(|policy| *policy != SilencePolicy::default());
@@ -125,7 +129,8 @@ pub fn set(spec: &mut ServiceSpec, flags: &AutoscaleFlags, replicas: Option<Repl
         }
         _ => {
             return Err(
-                "the --scale flags require a range of replicas, such as --replicas 2..10".to_owned(),
+                "the --scale flags require a range of replicas, such as --replicas 2..10"
+                    .to_owned(),
             );
         }
     };

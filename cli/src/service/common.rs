@@ -8,7 +8,7 @@ use swarm_proto::v1::{
     TaskSpec, UpdateConfig, UpdateOrder, service_mode,
 };
 
-use super::flags::{Common, RollbackConfigFlags, Health, UpdateConfigFlags};
+use super::flags::{Common, Health, RollbackConfigFlags, UpdateConfigFlags};
 use super::{autoscale, host, host_flags};
 use crate::flag_values;
 

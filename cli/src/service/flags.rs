@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::host_flags::Host;
 use super::autoscale::{AutoscaleFlags, Replicas};
+use super::host_flags::Host;
 use crate::output::human;
 
 /// The flags that `create` and `update` share. An omitted flag leaves its setting unchanged.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use swarm_proto::timer::Timer;
+use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{
     HostDevice, HostOptions, JobSchedule, LogDriver, Overlap, ReplicatedJob, ServiceMode,
@@ -26,10 +26,14 @@ pub(super) fn set(
         .as_deref()
         .is_some_and(|mode| mode != "default")
     {
-        return Err("--isolation applies only to Windows containers, and nodes run Linux".to_owned());
+        return Err(
+            "--isolation applies only to Windows containers, and nodes run Linux".to_owned(),
+        );
     }
     if flags.credential_spec.is_some() {
-        return Err("--credential-spec applies only to Windows containers, and nodes run Linux".to_owned());
+        return Err(
+            "--credential-spec applies only to Windows containers, and nodes run Linux".to_owned(),
+        );
     }
     concurrency(spec, flags, replicas)?;
     schedule(spec, flags)?;
@@ -155,7 +159,7 @@ pub(crate) fn show(schedule: &JobSchedule) -> String {
 
 /// Formats the time until the next run, e.g. "in 4m12s". Empty if there is no next run.
 pub(crate) fn next(schedule: &JobSchedule, now: Duration) -> String {
-    let next = Timer::parse(schedule)
+    let next = CronSchedule::parse(schedule)
         .ok()
         .and_then(|timer| timer.after(now));
     next.map_or_else(String::new, |next| {

@@ -124,7 +124,7 @@ fn pretty(service: &Service, networks: &[String]) -> output::Text {
             &format!("{}, next {next}", super::host::show(schedule)),
         );
     }
-    if let Some(run) = service.present_run() {
+    if let Some(run) = service.current_run() {
         let began = ago(run.started_at.as_ref(), now());
         let text = format!(
             "{}, {} {began}",

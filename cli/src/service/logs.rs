@@ -56,9 +56,14 @@ pub async fn run(flags: Logs, daemon: &Daemon) -> Result {
     let since = since.map(|text| parse_time(text, now())).transpose();
     let since = since.map_err(|error| format!("invalid value for \"since\": {error}"))?;
     let tail = tail(&flags.tail)?.map(|lines| lines.to_string());
-    let (kind, found) = match engine.call(ApiRequest::get(&["services", &flags.service])).await {
+    let (kind, found) = match engine
+        .call(ApiRequest::get(&["services", &flags.service]))
+        .await
+    {
         Err(failure) if failure.is_missing() => {
-            let task = engine.call(ApiRequest::get(&["tasks", &flags.service])).await;
+            let task = engine
+                .call(ApiRequest::get(&["tasks", &flags.service]))
+                .await;
             ("tasks", task.map_err(|_| failure)?)
         }
         service => ("services", service?),
@@ -147,7 +152,12 @@ impl<'a> Names<'a> {
         if let Some(name) = self.known.get(&task) {
             return name.clone();
         }
-        let fetch = async |path: &[&str]| self.engine.call(ApiRequest::get(path)).await.unwrap_or_default();
+        let fetch = async |path: &[&str]| {
+            self.engine
+                .call(ApiRequest::get(path))
+                .await
+                .unwrap_or_default()
+        };
         let short = |id: &str| match self.flags.no_trunc {
             true => id.to_owned(),
             false => id.chars().take(SHORT_ID).collect(),

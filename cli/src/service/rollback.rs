@@ -26,9 +26,7 @@ pub struct Rollback {
 /// Restores an earlier version and, unless detached, waits until the service has converged.
 pub async fn run(flags: Rollback, daemon: &Daemon) -> Result {
     if flags.to == Some(0) {
-        return Err("invalid version 0: versions start at 1"
-            .to_owned()
-            .into());
+        return Err("invalid version 0: versions start at 1".to_owned().into());
     }
     let request = RollbackServiceRequest {
         r#ref: flags.service.clone(),

@@ -111,7 +111,9 @@ pub fn update(old: &ServiceSpec, flags: &Update) -> Result<ServiceSpec, String> 
     container
         .env
         .retain(|entry| !flags.env_rm.iter().any(|key| key == env_key(entry)));
-    container.env.extend(each(&flags.env_add, flag_values::env)?);
+    container
+        .env
+        .extend(each(&flags.env_add, flag_values::env)?);
     container.env = unique_env(std::mem::take(&mut container.env));
     change(&mut container.groups, flags.group_add.clone(), |group| {
         flags.group_rm.contains(group)
@@ -279,7 +281,10 @@ fn each<T>(texts: &[String], read: impl Fn(&str) -> Result<T, String>) -> Result
 }
 
 fn pairs(texts: &[String]) -> Result<BTreeMap<String, String>, String> {
-    texts.iter().map(|text| flag_values::key_value(text)).collect()
+    texts
+        .iter()
+        .map(|text| flag_values::key_value(text))
+        .collect()
 }
 
 fn change_pairs(

@@ -94,8 +94,8 @@ impl Files {
         &self,
         load: impl FnOnce(&compose::Input<'_>) -> std::result::Result<T, Vec<compose::Problem>>,
     ) -> Result<T> {
-        let current_dir =
-            std::env::current_dir().map_err(|error| format!("cannot determine the current directory: {error}"))?;
+        let current_dir = std::env::current_dir()
+            .map_err(|error| format!("cannot determine the current directory: {error}"))?;
         let loaded = load(&compose::Input {
             files: &self.compose_file,
             current_dir: &current_dir,

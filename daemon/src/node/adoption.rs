@@ -8,20 +8,23 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use sha2::{Digest as _, Sha256};
 use swarm_identity::{Identity, JoinToken, fetch_root, request_with};
-use swarm_manager::adoption::{Adoption, Exclusions, self};
+use swarm_manager::adoption::{self, Adoption, Exclusions};
 use swarm_manager::ca::{InitParams, initial_transaction};
 use swarm_manager::clock::system_clock;
-use swarm_proto::v1::{AcceptRequest, AdoptRequest, Adopted, Holdings, InitRequest, IssueCertificateRequest, NodeAddresses, Recovered};
 use swarm_proto::v1::survivor_client::SurvivorClient;
+use swarm_proto::v1::{
+    AcceptRequest, AdoptRequest, Adopted, Holdings, InitRequest, IssueCertificateRequest,
+    NodeAddresses, Recovered,
+};
 use swarm_store::{Consensus as _, State};
 use tonic::Status;
 
-use super::{Node, failed, not_in_swarm};
 use super::join::{first_response, with_port};
 use super::recovery::recovered;
-use crate::quorum_recovery;
+use super::{Node, failed, not_in_swarm};
 use crate::manager::{ManagerContext, StartMode};
 use crate::member::Membership;
+use crate::quorum_recovery;
 use crate::quorum_recovery::counts;
 
 /// Size limit for the findings in one error message, in bytes.
@@ -143,7 +146,8 @@ impl Node {
         settings.remotes = vec![with_port(&request.remote)];
         settings.approved_epoch = 0;
         let (net, remotes) = (&self.env.net, &settings.remotes);
-        let root = first_response(remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
+        let root =
+            first_response(remotes, |remote| fetch_root(net, remote, &token).boxed()).await?;
         let certificate_request = IssueCertificateRequest {
             token: request.token,
             hostname: self.env.hostname.clone(),
@@ -226,7 +230,8 @@ impl Node {
             self.require_review(adopted)?;
             Ok(state)
         };
-        self.restart_in_new_epoch(NodeAddresses::default(), source).await?;
+        self.restart_in_new_epoch(NodeAddresses::default(), source)
+            .await?;
         context.inventories().remove();
         self.reviewed.lock().clear();
         Ok(response)
@@ -243,7 +248,8 @@ impl Node {
         }
         // gRPC errors travel in HTTP/2 headers, which hold only a few KiB.
         let mut text =
-            "nothing was adopted: nodes reported privileged services or conflicting state".to_owned();
+            "nothing was adopted: nodes reported privileged services or conflicting state"
+                .to_owned();
         let mut shown = 0;
         for finding in unseen
             .iter()

@@ -6,20 +6,24 @@ use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use swarm_agent::session::SessionState;
-use swarm_identity::{DataKey, Identity, JoinError, JoinToken, Stored, fetch_root, request_certificate};
+use swarm_identity::{
+    DataKey, Identity, JoinError, JoinToken, Stored, fetch_root, request_certificate,
+};
 use swarm_manager::ca::initial_transaction;
 use swarm_manager::clock::system_clock;
 use swarm_proto::errors::chain;
-use swarm_proto::v1::{InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeRole};
+use swarm_proto::v1::{
+    InitRequest, InitResponse, JoinClusterRequest, JoinClusterResponse, NodeRole,
+};
 use tonic::Status;
 
 use super::{Node, NodeGuard, failed, is_disconnected};
-use crate::{init, quorum_recovery};
 use crate::manager::StartMode;
 use crate::member::Membership;
 use crate::raft_dir::Reason;
 use crate::router::NOT_IN_A_SWARM;
 use crate::settings::Settings;
+use crate::{init, quorum_recovery};
 
 impl Node {
     /// Creates a new swarm with this node as its manager.
@@ -234,7 +238,7 @@ pub(super) fn with_port(remote: &str) -> String {
 
 /// Returns whether the agent is disconnected, or its manager cannot reach a leader.
 fn is_cut_off(session: &SessionState) -> bool {
-    is_disconnected(session) || (session.manager.is_some() && !session.is_heard())
+    is_disconnected(session) || (session.manager.is_some() && !session.has_leader())
 }
 
 /// Describes a failed connection to a manager, with a hint at the likely causes.

@@ -9,10 +9,10 @@ use swarm_proto::v1::{self, NodeRole, Recovered, RestoreRequest};
 use swarm_raft::RaftConfig;
 use tonic::Status;
 
-use super::recovery::{begin_epoch, cluster_of, recovered, credential_warnings};
+use super::recovery::{begin_epoch, cluster_of, credential_warnings, recovered};
 use super::{Node, failed};
-use crate::raft_dir::{KeptLog, Reason};
 use crate::quorum_recovery::counts;
+use crate::raft_dir::{KeptLog, Reason};
 
 impl Node {
     /// Returns the names of this node's kept logs, oldest first.

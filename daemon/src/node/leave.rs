@@ -102,12 +102,16 @@ impl Node {
         match tokio::time::timeout(CLEANUP_TIMEOUT, containers).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => errors.push(error.to_string()),
-            Err(_) => errors.push(format!("removing containers timed out after {CLEANUP_TIMEOUT:?}")),
+            Err(_) => errors.push(format!(
+                "removing containers timed out after {CLEANUP_TIMEOUT:?}"
+            )),
         }
         match tokio::time::timeout(CLEANUP_TIMEOUT, self.env.dataplane.teardown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => errors.push(error.to_string()),
-            Err(_) => errors.push(format!("removing networks timed out after {CLEANUP_TIMEOUT:?}")),
+            Err(_) => errors.push(format!(
+                "removing networks timed out after {CLEANUP_TIMEOUT:?}"
+            )),
         }
         if errors.is_empty()
             && let Err(error) = Settings::mark_cleaned(&self.env.data_dir)

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use sha2::{Digest as _, Sha256};
 use swarm_agent::agent::{Agent, AgentError};
-use swarm_agent::calls::of_process;
+use swarm_agent::outbound_connections::of_process;
 use swarm_agent::owner::Owner;
 use swarm_agent::runtime::{
     ContainerState, ExecConfig, ExecSession, LogOptions, LogStream, RuntimeError,
@@ -132,7 +132,11 @@ impl Node {
                  recover --certificates` on a manager"
                     .to_owned()
             });
-        expired.into_iter().chain(moved).chain(disconnected).collect()
+        expired
+            .into_iter()
+            .chain(moved)
+            .chain(disconnected)
+            .collect()
     }
 
     /// Lists the gateway bridge and the overlay networks that this node's tasks use.

@@ -8,26 +8,29 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures::future::join_all;
-use swarm_manager::adoption;
 use swarm_manager::ca::{InitParams, certify_self, first_node};
 use swarm_manager::clock::system_clock;
-use swarm_proto::v1::{Cluster, InitRequest, NodeAddresses, NodeRole, RecoverRequest, Recovered, Replica, self};
+use swarm_proto::v1::{
+    self, Cluster, InitRequest, NodeAddresses, NodeRole, RecoverRequest, Recovered, Replica,
+};
 use swarm_raft::RaftNode;
 use swarm_store::{Consensus as _, State};
 use tonic::Status;
 
 use super::{Node, failed, not_in_swarm};
-use crate::{init, quorum_recovery};
 use crate::manager::ManagerContext;
 use crate::quorum_recovery::{counts, objection};
 use crate::settings::Settings;
+use crate::{init, quorum_recovery};
 
 impl Node {
     /// Returns this node's Raft member, or an `UNAVAILABLE` status that explains why there is none.
     pub(crate) async fn raft(&self) -> Result<Arc<RaftNode>, Status> {
         // Wait for a restart of the node's components, for example after an address change.
         drop(self.member.read().await);
-        let raft = self.query_manager(|manager| Arc::clone(manager.raft())).await;
+        let raft = self
+            .query_manager(|manager| Arc::clone(manager.raft()))
+            .await;
         raft.ok_or_else(|| Status::unavailable(self.slot.unavailable_reason()))
     }
 
@@ -90,7 +93,7 @@ impl Node {
 
     pub(crate) async fn recover(&self, request: RecoverRequest) -> Result<Recovered, Status> {
         if self.raft().await?.store().state().is_gathering() {
-            return Err(Status::failed_precondition(adoption::GATHERING));
+            return Err(Status::failed_precondition(swarm_manager::ca::GATHERING));
         }
         if !request.force
             && let Some(objection) = objection(&self.survey().await?)
@@ -120,7 +123,10 @@ impl Node {
     {
         let mut guard = self.lock().await;
         let member = guard.0.as_ref().ok_or_else(not_in_swarm)?;
-        let (settings, context) = (self.with_addresses(&member.stored, at).await?, member.context.clone());
+        let (settings, context) = (
+            self.with_addresses(&member.stored, at).await?,
+            member.context.clone(),
+        );
         let params = InitParams {
             node_id: context.identity.node_id(),
             ..self.founder_params(&settings)?

@@ -5,14 +5,14 @@ use std::time::SystemTime;
 
 use swarm_identity::{DataKey, Identity, PeerIdentity, Stored, UnlockKey};
 use swarm_manager::ca::{certify_self, first_node};
-use swarm_proto::v1::{NodeRole, NodeState, Recovered, RestoreRequest, self};
+use swarm_proto::v1::{self, NodeRole, NodeState, Recovered, RestoreRequest};
 use swarm_store::State;
 use tonic::Status;
 
-use super::{Node, failed};
 use super::recovery::{begin_epoch, cluster_of, credential_warnings, recovered};
-use crate::quorum_recovery;
+use super::{Node, failed};
 use crate::manager::StartMode;
+use crate::quorum_recovery;
 
 impl Node {
     /// Creates a cluster from `before`, the state in a backup, with this node as its only manager.

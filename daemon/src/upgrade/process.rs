@@ -200,7 +200,12 @@ impl Handover {
         let mut child = tokio::process::Command::from(command)
             .env_remove("NOTIFY_SOCKET")
             .spawn()?;
-        let pid = Pid::from_raw(child.id().context("the child process has no PID")?.cast_signed());
+        let pid = Pid::from_raw(
+            child
+                .id()
+                .context("the child process has no PID")?
+                .cast_signed(),
+        );
         tokio::select! {
             status = child.wait() => Ok(Some(format!("the new swarmd ended with {}", status?))),
             () = tokio::time::sleep(trial.within) => {

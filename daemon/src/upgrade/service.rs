@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use sha2::{Digest as _, Sha256};
 use swarm_docker::nodes::{Nodes, channel};
-use swarm_identity::person_of;
+use swarm_identity::principal_of;
 use swarm_proto::level;
 use swarm_proto::v1::upgrade_client::UpgradeClient;
 use swarm_proto::v1::upgrade_server::{Upgrade, UpgradeServer};
@@ -75,9 +75,9 @@ impl Service {
             return Ok(None);
         }
         let reached = channel(&*self.nodes, &std::mem::take(node_id)).await;
-        Ok(Some(UpgradeClient::new(reached.map_err(|error| {
-            Status::unavailable(error.message)
-        })?)))
+        Ok(Some(UpgradeClient::new(
+            reached.map_err(|error| Status::unavailable(error.message))?,
+        )))
     }
 
     fn status(&self) -> BuildStatus {
@@ -106,10 +106,9 @@ impl Service {
         crate::config::File::load(&self.config).map_err(|error| {
             Status::failed_precondition(format!("rollback would fail, because the running build cannot load its configuration: {error}"))
         })?;
-        self.process
-            .builds
-            .path(build)
-            .ok_or_else(|| Status::invalid_argument("the build name must be a SHA-256 digest in hex"))
+        self.process.builds.path(build).ok_or_else(|| {
+            Status::invalid_argument("the build name must be a SHA-256 digest in hex")
+        })
     }
 
     fn stop_for(&self, trial: Option<Trial>) -> StatusResult {
@@ -131,7 +130,9 @@ impl Service {
         while let Some(chunk) = chunks.next().await.transpose()? {
             size += chunk.data.len();
             if size > BUILD_MAX {
-                return Err(Status::invalid_argument("the build exceeds the limit of 2 GiB"));
+                return Err(Status::invalid_argument(
+                    "the build exceeds the limit of 2 GiB",
+                ));
             }
             digest.update(&chunk.data);
             file.write_all(&chunk.data)?;
@@ -165,7 +166,7 @@ impl Service {
             .collect();
         if self
             .node
-            .with_membership(|member| member.agent.session().borrow().is_heard())
+            .with_membership(|member| member.agent.session().borrow().has_leader())
             != Some(true)
         {
             troubles.push("its agent's heartbeats do not reach a leader".to_owned());
@@ -214,7 +215,8 @@ async fn run(program: &Path, args: &[&OsStr]) -> Result<String, String> {
             args[0].display()
         )
     })?;
-    let output = output.map_err(|error| format!("the new swarmd cannot be executed on the node: {error}"))?;
+    let output = output
+        .map_err(|error| format!("the new swarmd cannot be executed on the node: {error}"))?;
     if !output.status.success() {
         let printed = String::from_utf8_lossy(&output.stderr);
         return Err(format!(
@@ -242,7 +244,7 @@ impl Upgrade for Service {
     }
 
     async fn begin_trial(&self, request: Request<BeginTrialRequest>) -> StatusResult {
-        person_of(&request).log(&format!(
+        principal_of(&request).log(&format!(
             "try build {:?} on node {:?}",
             request.get_ref().build,
             request.get_ref().node_id
@@ -252,14 +254,17 @@ impl Upgrade for Service {
             return node.begin_trial(request).await;
         }
         if !self.path(&request.build)?.exists() {
-            return Err(Status::failed_precondition("this build has not been uploaded to the node"));
+            return Err(Status::failed_precondition(
+                "this build has not been uploaded to the node",
+            ));
         }
         let within = request
             .within
             .and_then(|within| Duration::try_from(within).ok())
             .filter(|within| *within <= TRIAL_MAX);
-        let within =
-            within.ok_or_else(|| Status::invalid_argument("a trial needs a duration of at most one hour"))?;
+        let within = within.ok_or_else(|| {
+            Status::invalid_argument("a trial needs a duration of at most one hour")
+        })?;
         self.stop_for(Some(Trial {
             build: request.build,
             within,
@@ -272,7 +277,9 @@ impl Upgrade for Service {
             return node.end_trial(request).await;
         }
         if !self.status().on_trial {
-            return Err(Status::failed_precondition("no upgrade trial is in progress"));
+            return Err(Status::failed_precondition(
+                "no upgrade trial is in progress",
+            ));
         }
         if request.keep {
             self.process.builds.record(&self.process.build)?;
@@ -287,7 +294,11 @@ impl Upgrade for Service {
         }
         let mut troubles = self.problems().await;
         let tasks = self.node.with_membership(|member| member.agent.tasks());
-        troubles.extend(tasks.is_none().then(|| "its agent is not running".to_owned()));
+        troubles.extend(
+            tasks
+                .is_none()
+                .then(|| "its agent is not running".to_owned()),
+        );
         let running = tasks
             .into_iter()
             .flatten()

@@ -155,7 +155,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         dataplane: dataplane.clone(),
         attachments: attachments.clone(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
     });
     let containers = containers.await.unwrap();
     let environment = Environment {
@@ -166,7 +166,7 @@ async fn start_manager(dir: &Path, runtime: &Arc<FakeRuntime>) -> SocketAddr {
         host: Arc::new(Loopback),
         net: Tcp::shared(),
         disk: SystemDisk::shared(),
-        threads: Threads::Own,
+        threads: Threads::Dedicated,
         tune: Arc::new(|_| ()),
         journal_max: 1 << 20,
         runtime: runtime.clone(),

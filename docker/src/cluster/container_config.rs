@@ -4,9 +4,9 @@
 use serde_json::{Map, Value};
 
 use super::rules::part;
-use crate::response::ApiError;
-use crate::request::read;
 use crate::node::input::Create;
+use crate::request::read;
+use crate::response::ApiError;
 use crate::swarm::networks::PREDEFINED;
 
 /// The kind of object that a reference names.

@@ -6,13 +6,15 @@ use serde_json::{Value, json};
 use swarm_proto::v1::ClusterContainer;
 
 use super::find::{self, Found};
-use super::forward::{relay_response, forward};
-use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, send, fetch_json, fetch_all};
+use super::forward::{forward, relay_response};
+use super::members::{
+    ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json, send,
+};
 use super::{entries, names};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
-use crate::request::ApiRequest;
 use crate::filters::Filters;
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
 
 /// Filters that the manager applies, because a single node cannot evaluate them.
 const MANAGER_FILTERS: [&str; 4] = ["name", "node", "before", "since"];
@@ -295,7 +297,11 @@ pub fn pruned(
                 freed += reply["SpaceReclaimed"].as_u64().unwrap_or_default();
             }
             Err(error) => {
-                tracing::debug!(node = member.name, reason = error.message, "prune failed on a node");
+                tracing::debug!(
+                    node = member.name,
+                    reason = error.message,
+                    "prune failed on a node"
+                );
                 failed = Some(error);
             }
         }

@@ -12,19 +12,21 @@ use swarm_proto::names::is_container_name;
 use swarm_proto::v1::{ClusterContainer, ListNetworksRequest};
 use tonic::Code;
 
+use super::container_config::{ReferenceKind, Summary, references, summary};
 use super::containers::created;
 use super::find;
 use super::images::fetch;
-use super::members::{ACTION_TIMEOUT, CONCURRENCY_MAX, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json};
+use super::members::{
+    ACTION_TIMEOUT, CONCURRENCY_MAX, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json,
+};
 use super::names::ENTRY_LABEL;
 use super::placement::{Candidate, Requirements, choose, in_info};
 use super::rules::{self, RuleKind, set_label};
-use super::container_config::{Summary, ReferenceKind, references, summary};
 use super::{entries, networks};
 use crate::Api;
-use crate::response::{ApiError, ApiResult};
-use crate::request::{ApiRequest, Query};
 use crate::filters::Filters;
+use crate::request::{ApiRequest, Query};
+use crate::response::{ApiError, ApiResult};
 
 /// Header with the client's registry credentials.
 const AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
@@ -71,8 +73,7 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
         };
         creation.run(needs, config).await
     });
-    task
-        .await
+    task.await
         .map_err(|error| ApiError::internal(error.to_string()))?
 }
 
@@ -167,7 +168,11 @@ impl Creation<'_> {
                 let fetched = fetch(self.api, member, &self.about.image, &self.auth).await;
                 if let Err(error) = fetched {
                     self.forget(&entry).await;
-                    tracing::debug!(node = member.name, reason = error.message, "cannot pull the image on the chosen node");
+                    tracing::debug!(
+                        node = member.name,
+                        reason = error.message,
+                        "cannot pull the image on the chosen node"
+                    );
                     needs.image = Some(self.about.image.clone());
                     continue;
                 }
@@ -356,11 +361,19 @@ impl Creation<'_> {
         candidate
     }
 
-    async fn get_if(&self, member: &Member, wanted: bool, path: &str, query: Query) -> Option<Value> {
+    async fn get_if(
+        &self,
+        member: &Member,
+        wanted: bool,
+        path: &str,
+        query: Query,
+    ) -> Option<Value> {
         if !wanted {
             return None;
         }
         let request = NodeRequest::get(path).with(query);
-        fetch_json(self.api, member, request, LIST_TIMEOUT).await.ok()
+        fetch_json(self.api, member, request, LIST_TIMEOUT)
+            .await
+            .ok()
     }
 }

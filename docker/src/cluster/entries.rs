@@ -14,8 +14,8 @@ use tonic::{Code, Status};
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json};
 use super::names::{EntryAction, entry_action};
 use crate::Api;
-use crate::response::ApiError;
 use crate::request::Query;
+use crate::response::ApiError;
 
 /// Age up to which an entry's container may still be in the process of being created.
 const CREATION_GRACE: Duration = Duration::from_secs(2 * ACTION_TIMEOUT.as_secs());
@@ -124,7 +124,9 @@ async fn is_gone(api: &Api, member: Option<&Member>, entry: &ClusterContainer) -
     };
     let everything = NodeRequest::get("/containers/json").with(Query::default().with("all", "1"));
     match fetch_json(api, member, everything, LIST_TIMEOUT).await {
-        Ok(Value::Array(containers)) => entry_action(entry, &containers, is_young(entry)) == EntryAction::Remove,
+        Ok(Value::Array(containers)) => {
+            entry_action(entry, &containers, is_young(entry)) == EntryAction::Remove
+        }
         _ => false,
     }
 }

@@ -21,10 +21,10 @@ use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, send};
 use super::names::{ENTRY_LABEL, TASK_LABEL};
 use super::progress::lines;
 use crate::Api;
-use crate::response::{self, ApiError, ApiResult};
-use crate::request::{ApiRequest, Query};
 use crate::fields::parse_time;
 use crate::filters::Filters;
+use crate::request::{ApiRequest, Query};
+use crate::response::{self, ApiError, ApiResult};
 
 /// Events buffered for a slow client. Beyond that, backpressure reaches the nodes, which eventually
 /// close their streams.

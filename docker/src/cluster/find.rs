@@ -7,8 +7,8 @@ use serde_json::Value;
 use swarm_proto::v1::ClusterContainer;
 
 use super::entries;
-use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json, fetch_all};
-use super::names::{known, best_match};
+use super::members::{LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json};
+use super::names::{best_match, known};
 use crate::Api;
 use crate::response::ApiError;
 

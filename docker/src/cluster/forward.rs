@@ -9,14 +9,13 @@ use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
 use super::members::{Member, target, unreachable};
-use crate::response::{ApiResponse, ApiResult};
-use crate::request::ApiRequest;
 use crate::hijack;
 use crate::nodes::send_request;
+use crate::request::ApiRequest;
+use crate::response::{ApiResponse, ApiResult};
 
 /// Hop-by-hop headers, which are not forwarded.
-const HOP_BY_HOP: [HeaderName; 5] =
-    [CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE];
+const HOP_BY_HOP: [HeaderName; 5] = [CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE];
 
 fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
     for name in HOP_BY_HOP {

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use super::containers::pruned;
 use super::find::first;
 use super::forward::relay_response;
-use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, send, fetch_all};
+use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, send};
 use super::progress::{self, lines};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, empty, ok};
 use crate::request::{ApiRequest, Query};
+use crate::response::{ApiError, ApiResult, empty, ok};
 
 /// `docker images`. An image that is on several nodes is listed once.
 pub async fn list(req: ApiRequest) -> ApiResult {
@@ -35,7 +35,11 @@ pub fn successes(replies: Vec<(&Member, Result<Value, ApiError>)>) -> Result<Vec
         match reply {
             Ok(reply) => all.push(reply),
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
-            Err(error) => tracing::debug!(node = member.name, reason = error.message, "cannot list a node's images"),
+            Err(error) => tracing::debug!(
+                node = member.name,
+                reason = error.message,
+                "cannot list a node's images"
+            ),
         }
     }
     Ok(all)

@@ -13,9 +13,9 @@ use serde_json::Value;
 use swarm_proto::v1::{ListNodesRequest, Node, NodeAvailability, NodeRole, NodeState};
 
 use crate::Api;
-use crate::response::ApiError;
-use crate::request::Query;
 use crate::nodes::send_request;
+use crate::request::Query;
+use crate::response::ApiError;
 
 /// Timeout for listing a node's objects. A slower node is shown as unreachable.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -252,7 +252,9 @@ where
         status if status.is_client_error() || status.is_server_error() => {
             let reply = tokio::time::timeout(within, json(response)).await;
             let reply = reply.map_err(|_| timed_out(member))?.unwrap_or_default();
-            let message = reply["message"].as_str().unwrap_or("the node returned an error without a message");
+            let message = reply["message"]
+                .as_str()
+                .unwrap_or("the node returned an error without a message");
             Err(ApiError::new(status, message))
         }
         _ => Ok(response),
@@ -286,7 +288,10 @@ pub fn fetch_all<'a>(
         async move { (member, fetch_json(api, member, request, within).await) }.boxed()
     });
     let requests: Vec<_> = requests.collect();
-    stream::iter(requests).buffered(CONCURRENCY_MAX).collect().boxed()
+    stream::iter(requests)
+        .buffered(CONCURRENCY_MAX)
+        .collect()
+        .boxed()
 }
 
 fn timed_out(member: &Member) -> ApiError {

@@ -161,7 +161,10 @@ pub fn known<'a>(entries: &'a [ClusterContainer], reference: &str) -> Option<&'a
 ///
 /// # Errors
 /// Fails if the best match is ambiguous.
-pub fn best_match<T>(reference: &str, found: Vec<(T, String, String)>) -> Result<Option<T>, ApiError> {
+pub fn best_match<T>(
+    reference: &str,
+    found: Vec<(T, String, String)>,
+) -> Result<Option<T>, ApiError> {
     let rank = |(_, id, name): &(T, String, String)| match () {
         () if id == reference => 0,
         () if name.trim_start_matches('/') == reference => 1,
@@ -228,12 +231,24 @@ mod tests {
             json!({"Id": "aa"}),
             json!({"Id": "bb", "Labels": {ENTRY_LABEL: "e2"}}),
         ];
-        assert_eq!(entry_action(&entry("e1", "web", "aa"), &lines, false), EntryAction::Keep);
-        assert_eq!(entry_action(&entry("e1", "web", "cc"), &lines, true), EntryAction::Remove);
+        assert_eq!(
+            entry_action(&entry("e1", "web", "aa"), &lines, false),
+            EntryAction::Keep
+        );
+        assert_eq!(
+            entry_action(&entry("e1", "web", "cc"), &lines, true),
+            EntryAction::Remove
+        );
         let is = EntryAction::SetId("bb".to_owned());
         assert_eq!(entry_action(&entry("e2", "api", ""), &lines, true), is);
-        assert_eq!(entry_action(&entry("e3", "db", ""), &lines, true), EntryAction::Keep);
-        assert_eq!(entry_action(&entry("e3", "db", ""), &lines, false), EntryAction::Remove);
+        assert_eq!(
+            entry_action(&entry("e3", "db", ""), &lines, true),
+            EntryAction::Keep
+        );
+        assert_eq!(
+            entry_action(&entry("e3", "db", ""), &lines, false),
+            EntryAction::Remove
+        );
     }
 
     #[test]

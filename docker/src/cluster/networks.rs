@@ -6,13 +6,15 @@ use serde_json::{Map, Value, json};
 use swarm_proto::defaults::GATEWAY_BRIDGE;
 use swarm_proto::v1::{ClusterContainer, ListNetworksRequest, Network};
 
-use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json, fetch_all};
+use super::members::{
+    ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json,
+};
 use super::rules::{part, put};
 use super::{entries, find, names};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
-use crate::request::{ApiRequest, Query};
 use crate::filters::Filters;
+use crate::request::{ApiRequest, Query};
+use crate::response::{ApiError, ApiResult, empty, json as json_response, ok};
 use crate::swarm::networks::{self as overlays, text};
 
 /// Returns whether every node has a built-in network with this name.
@@ -72,10 +74,12 @@ async fn list_all(
         overlays::list_all(api),
         fetch_all(api, members.ready(), &request, LIST_TIMEOUT)
     );
-    let lists = replies.into_iter().filter_map(|(member, reply)| match reply {
-        Ok(Value::Array(networks)) => Some((member, networks)),
-        _ => None,
-    });
+    let lists = replies
+        .into_iter()
+        .filter_map(|(member, reply)| match reply {
+            Ok(Value::Array(networks)) => Some((member, networks)),
+            _ => None,
+        });
     let of_nodes = merged(lists.collect(), |member, containers| {
         names::on_network(containers, entries, member)
     });

@@ -11,7 +11,7 @@ use serde_json::Value;
 use swarm_proto::v1::NodeRole;
 
 use super::members::Member;
-use super::rules::{RuleKind, Rule};
+use super::rules::{Rule, RuleKind};
 use crate::response::ApiError;
 
 /// A container's requirements for its node.
@@ -89,7 +89,9 @@ pub fn choose<'a, 'b>(
             .collect();
         let is_pinned = |name: &String| needs.pins.iter().any(|(_, what)| what.ends_with(name));
         // The choice between these volumes would be arbitrary.
-        if named.len() > 1 && !named.iter().any(is_pinned) && needs.rules.iter().all(|rule| rule.soft)
+        if named.len() > 1
+            && !named.iter().any(is_pinned)
+            && needs.rules.iter().all(|rule| rule.soft)
         {
             return Err(ApiError::new(
                 StatusCode::CONFLICT,
@@ -132,7 +134,11 @@ pub fn choose<'a, 'b>(
 }
 
 /// Returns why a node cannot run the container, or `None` if it can.
-fn obstacle(needs: &Requirements, candidate: &Candidate<'_>, all: &[Candidate<'_>]) -> Option<String> {
+fn obstacle(
+    needs: &Requirements,
+    candidate: &Candidate<'_>,
+    all: &[Candidate<'_>],
+) -> Option<String> {
     if let Some(unavailable_reason) = candidate.member.unavailable_reason() {
         return Some(unavailable_reason.to_owned());
     }
@@ -146,9 +152,7 @@ fn obstacle(needs: &Requirements, candidate: &Candidate<'_>, all: &[Candidate<'_
         return Some(format!("{what} is on {at}"));
     }
     for volume in &needs.volumes {
-        let mut holders = all
-            .iter()
-            .filter(|other| other.volumes.contains(volume));
+        let mut holders = all.iter().filter(|other| other.volumes.contains(volume));
         if let Some(holder) = holders.next()
             && !candidate.volumes.contains(volume)
         {

@@ -12,15 +12,15 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame, Incoming};
 use serde_json::{Value, json};
-use swarm_agent::runtime::personal::ByteStream;
+use swarm_agent::runtime::standalone::ByteStream;
 use tokio::sync::mpsc;
 use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::members::{Member, Members, send_http, target};
 use crate::Api;
-use crate::response::{self, ApiError, ApiResult};
 use crate::request::Query;
+use crate::response::{self, ApiError, ApiResult};
 
 /// Maximum length of a JSON line from a node, in bytes.
 const LINE_MAX: usize = 1 << 20;
@@ -177,13 +177,18 @@ pub fn respond(
 
 /// Streams chunks until `None` arrives. Fails if the channel closes first, so that a truncated
 /// archive is not taken as complete.
-fn until_end_marker(pieces: mpsc::Receiver<Option<Bytes>>) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
+fn until_end_marker(
+    pieces: mpsc::Receiver<Option<Bytes>>,
+) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
     let pieces = stream::unfold(Some(pieces), |pieces| async move {
         let mut pieces = pieces?;
         match pieces.recv().await {
             Some(Some(piece)) => Some((Ok(Frame::data(piece)), Some(pieces))),
             Some(None) => None,
-            None => Some((Err(io::Error::other("the archive upload was interrupted")), None)),
+            None => Some((
+                Err(io::Error::other("the archive upload was interrupted")),
+                None,
+            )),
         }
     });
     pieces.boxed()

@@ -161,7 +161,9 @@ fn labelled(config: &mut Value, kind: RuleKind) -> Result<Vec<String>, ApiError>
     };
     serde_json::from_str(&list).map_err(|_| {
         let label = kind.label();
-        ApiError::bad_request(format!("label {label} is not a JSON list of strings: {list}"))
+        ApiError::bad_request(format!(
+            "label {label} is not a JSON list of strings: {list}"
+        ))
     })
 }
 
@@ -261,6 +263,11 @@ mod tests {
         assert!(take(&mut plain).unwrap().is_empty());
         assert_eq!(plain, json!({"Env": null, "Labels": null}));
         let mut wrong = json!({"Labels": {"com.docker.swarm.affinities": "x"}});
-        assert!(take(&mut wrong).unwrap_err().message.contains("not a JSON list"));
+        assert!(
+            take(&mut wrong)
+                .unwrap_err()
+                .message
+                .contains("not a JSON list")
+        );
     }
 }

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use super::images::merged;
 use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all};
 use super::{entries, names, volumes};
-use crate::response::{ApiResult, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiResult, ok};
 use crate::system::described;
 
 /// Fields of `docker info` that are summed over the nodes.

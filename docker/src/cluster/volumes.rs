@@ -8,12 +8,14 @@ use serde_json::{Value, json};
 use swarm_proto::v1::ClusterContainer;
 
 use super::containers::{created, done, pruned};
-use super::members::{ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_json, fetch_all};
+use super::members::{
+    ACTION_TIMEOUT, LIST_TIMEOUT, Member, Members, NodeRequest, fetch_all, fetch_json,
+};
 use super::placement::{Candidate, Requirements, choose};
 use super::{entries, rules};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, ok};
 
 /// Merges the nodes' volume lists, prefixing names that are not unique.
 #[must_use]
@@ -52,7 +54,11 @@ pub async fn list(req: ApiRequest) -> ApiResult {
                 }
             }
             Err(error) if error.status == StatusCode::BAD_REQUEST => return Err(error),
-            Err(error) => tracing::debug!(node = member.name, reason = error.message, "cannot list a node's volumes"),
+            Err(error) => tracing::debug!(
+                node = member.name,
+                reason = error.message,
+                "cannot list a node's volumes"
+            ),
         }
     }
     ok(&json!({"Volumes": named(lists), "Warnings": null}))
@@ -115,7 +121,9 @@ async fn find<'a>(
     let mut found = holders(api, members, reference).await?;
     match (found.pop(), found.as_slice()) {
         (Some(only), []) => Ok(only),
-        (None, _) => Err(ApiError::not_found(format!("get {reference}: no such volume"))),
+        (None, _) => Err(ApiError::not_found(format!(
+            "get {reference}: no such volume"
+        ))),
         (Some((last, _)), others) => {
             let others = others.iter().map(|(member, _)| *member);
             let names = others
@@ -177,11 +185,17 @@ pub async fn create(mut req: ApiRequest) -> ApiResult {
     created(&made)
 }
 
-async fn place<'a>(api: &'a Api, members: &'a Members, needs: &Requirements) -> Result<&'a Member, ApiError> {
+async fn place<'a>(
+    api: &'a Api,
+    members: &'a Members,
+    needs: &Requirements,
+) -> Result<&'a Member, ApiError> {
     let volumes = NodeRequest::get("/volumes");
     let replies = fetch_all(api, members.ready(), &volumes, LIST_TIMEOUT).await;
     let candidates = members.iter().map(|member| {
-        let reply = replies.iter().find(|(other, _)| other.node.id == member.node.id);
+        let reply = replies
+            .iter()
+            .find(|(other, _)| other.node.id == member.node.id);
         let reply = reply.and_then(|(_, reply)| reply.as_ref().ok());
         let volumes = reply.and_then(|reply| reply["Volumes"].as_array());
         Candidate {

@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 
 use super::containers;
 use super::input::{Exec, ExecStart};
-use crate::response::{self, ApiError, ApiResult, ok};
-use crate::request::{ApiRequest, read};
 use crate::hijack::{self, Channel, Io, MULTIPLEXED, RAW, frame};
+use crate::request::{ApiRequest, read};
+use crate::response::{self, ApiError, ApiResult, ok};
 use crate::version::ApiVersion;
 
 /// Maximum bytes of input forwarded at once.
@@ -352,7 +352,9 @@ pub async fn exec_start(mut req: ApiRequest) -> ApiResult {
 pub async fn exec_resize(req: ApiRequest) -> ApiResult {
     let (rows, columns) = size(&req)?;
     let handle = containers(&req.api)?;
-    handle.exec_resize(req.variable("id"), rows, columns).await?;
+    handle
+        .exec_resize(req.variable("id"), rows, columns)
+        .await?;
     Ok(response::empty(StatusCode::OK))
 }
 
@@ -451,7 +453,10 @@ mod tests {
         client.shutdown().await.unwrap();
         assert!(matches!(typed.recv().await, Some(ExecInput::Stdin(data)) if data == "in"));
         assert!(matches!(typed.recv().await, Some(ExecInput::Close)));
-        emitted.send(ExecOutput::Stderr("out".into())).await.unwrap();
+        emitted
+            .send(ExecOutput::Stderr("out".into()))
+            .await
+            .unwrap();
         emitted.send(ExecOutput::Exit(0)).await.unwrap();
         let mut all = Vec::new();
         client.read_to_end(&mut all).await.unwrap();

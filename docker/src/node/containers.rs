@@ -13,7 +13,7 @@ use swarm_agent::containers::{
     ContainerView, Containers, ErrorKind, Remove, StopOptions, UpdateContainer, WaitUntil,
 };
 use swarm_agent::runtime::LogOptions;
-use swarm_agent::runtime::personal::ChangeKind;
+use swarm_agent::runtime::standalone::ChangeKind;
 use swarm_proto::v1::{
     ContainerPhase, ListLocalNetworksRequest, LogLine, ResourceRequirements, Resources,
 };
@@ -22,10 +22,10 @@ use super::input::{Create, HostConfig};
 use super::show::{NetworkName, NetworkNames};
 use super::{create, show, status, warnings};
 use crate::Api;
-use crate::response::{self, ApiError, ApiResult, empty, ok};
-use crate::request::{ApiRequest, read};
 use crate::filters::Filters;
 use crate::hijack::{MULTIPLEXED, RAW};
+use crate::request::{ApiRequest, read};
+use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::swarm::logs::LogQuery;
 use crate::version::ApiVersion;
 
@@ -126,7 +126,9 @@ impl<'a> ListFilter<'a> {
         if let Some(state) =
             (filters.of("status").iter()).find(|state| !states.contains(&state.as_str()))
         {
-            return Err(ApiError::bad_request(format!("invalid filter 'status={state}'")));
+            return Err(ApiError::bad_request(format!(
+                "invalid filter 'status={state}'"
+            )));
         }
         let healths = ["none", "starting", "healthy", "unhealthy"];
         if let Some(health) =
@@ -422,7 +424,11 @@ pub async fn wait(req: ApiRequest) -> ApiResult {
         "" | "not-running" => WaitUntil::NotRunning,
         "next-exit" => WaitUntil::NextExit,
         "removed" => WaitUntil::Removed,
-        other => return Err(ApiError::bad_request(format!("invalid condition: {other:?}"))),
+        other => {
+            return Err(ApiError::bad_request(format!(
+                "invalid condition: {other:?}"
+            )));
+        }
     };
     let ended = handle(&req)?.wait(req.variable("id"), until)?;
     let body = ended.map(|ended| {

@@ -13,11 +13,11 @@ use swarm_proto::v1::{
 
 use super::input::{Create, DeviceRequest, Endpoint, HostConfig, RestartPolicy};
 use super::warnings;
-use crate::response::ApiError;
-use crate::request::read;
 use crate::fields::span;
+use crate::request::read;
+use crate::response::ApiError;
 use crate::swarm::extra::is_unset;
-use crate::swarm::read::{reject_if_set, healthcheck, mount};
+use crate::swarm::read::{healthcheck, mount, reject_if_set};
 
 /// Converts a create request. `image` is the image's configuration in Docker's JSON format.
 ///
@@ -203,7 +203,9 @@ fn check_shared_network(create: &Create) -> Result<(), ApiError> {
         ),
     ];
     match conflicts.iter().find(|(requested, _)| *requested) {
-        Some((_, what)) => Err(ApiError::bad_request(format!("conflicting options: {what}"))),
+        Some((_, what)) => Err(ApiError::bad_request(format!(
+            "conflicting options: {what}"
+        ))),
         None => Ok(()),
     }
 }
@@ -329,8 +331,9 @@ fn mounts<'a>(
 /// Parses a bind specification such as "/host:/in:ro" or "volume:/in".
 fn bind(text: &str) -> Result<Mount, ApiError> {
     let wrong = || ApiError::bad_request(format!("invalid volume specification: '{text}'"));
-    let because =
-        |why: String| ApiError::bad_request(format!("invalid volume specification: '{text}': {why}"));
+    let because = |why: String| {
+        ApiError::bad_request(format!("invalid volume specification: '{text}': {why}"))
+    };
     let mut parts = text.split(':');
     let source = parts.next().unwrap_or_default();
     let target = parts.next().ok_or_else(wrong)?;
@@ -619,9 +622,9 @@ fn ports(host: &HostConfig, config: &Create) -> Result<Vec<PublishedBinding>, Ap
         for binding in bindings {
             let host_port = match binding.host_port.as_str() {
                 "" => 0,
-                text => text
-                    .parse::<u16>()
-                    .map_err(|_| ApiError::bad_request(format!("invalid port specification: {text:?}")))?,
+                text => text.parse::<u16>().map_err(|_| {
+                    ApiError::bad_request(format!("invalid port specification: {text:?}"))
+                })?,
             };
             all.push(PublishedBinding {
                 target_port,

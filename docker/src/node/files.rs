@@ -8,10 +8,10 @@ use futures::StreamExt as _;
 use http::StatusCode;
 use http::header::{HeaderName, HeaderValue};
 use serde_json::json;
-use swarm_agent::runtime::personal::{ByteStream, PathStat, UnpackOptions};
+use swarm_agent::runtime::standalone::{ByteStream, PathStat, UnpackOptions};
 
-use crate::response::{self, ApiResponse, ApiError, ApiResult, empty};
 use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResponse, ApiResult, empty};
 
 /// Streams an archive to the client. An error aborts the connection: many readers accept a tar file that ends early, so a
 /// response that ended normally would pass for a complete backup.
@@ -86,7 +86,9 @@ pub async fn write(req: ApiRequest) -> ApiResult {
     };
     let handle = super::containers(&req.api)?.clone();
     let (id, path) = (req.variable("id").to_owned(), path(&req)?.to_owned());
-    handle.write_archive(&id, &path, options, req.body()).await?;
+    handle
+        .write_archive(&id, &path, options, req.body())
+        .await?;
     Ok(empty(StatusCode::OK))
 }
 

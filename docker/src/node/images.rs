@@ -8,14 +8,14 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use swarm_agent::containers::{Containers, EventKind};
 use swarm_agent::runtime::RuntimeError;
-use swarm_agent::runtime::people::{
+use swarm_agent::runtime::image_service::{
     Image, Progress, ProgressStream, PruneOptions, Removed, familiar,
 };
 
 use super::changes;
-use crate::response::{self, ApiError, ApiResult, empty, ok};
-use crate::request::ApiRequest;
 use crate::fields::Fields;
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::swarm::registry_auth;
 use crate::version::ApiVersion;
 
@@ -35,7 +35,9 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let made = async |name: &str| -> Result<Option<i64>, ApiError> {
         match filters.of(name) {
             [] => Ok(None),
-            [image, ..] => Ok(Some(seconds(&handle.images().inspect(image).await?.created))),
+            [image, ..] => Ok(Some(seconds(
+                &handle.images().inspect(image).await?.created,
+            ))),
         }
     };
     let (before, since) = (made("before").await?, made("since").await?);
@@ -198,7 +200,7 @@ async fn emit_event(handle: &Containers, action: &str, image: &str, name: &str) 
     let found = handle.images().inspect(image).await;
     let id = found.map_or_else(|_| image.to_owned(), |image| image.id);
     let attributes = BTreeMap::from([("name".to_owned(), familiar(name).to_owned())]);
-    handle.tell(EventKind::Image, action, &id, attributes);
+    handle.emit(EventKind::Image, action, &id, attributes);
 }
 
 /// Emits events for removed tags and images, and returns them as JSON. `image` is the ID of the
@@ -211,7 +213,7 @@ fn removed(handle: &Containers, image: &str, removed: Vec<Removed>) -> Vec<Value
         };
         let attributes = BTreeMap::from([("name".to_owned(), what.clone())]);
         let id = if image.is_empty() { what } else { image };
-        handle.tell(EventKind::Image, action, id, attributes);
+        handle.emit(EventKind::Image, action, id, attributes);
         match removed {
             Removed::Untagged(name) => json!({"Untagged": name}),
             Removed::Deleted(id) => json!({"Deleted": id}),

@@ -10,9 +10,9 @@ use swarm_proto::v1::{BridgeNetwork, IpamPool};
 use super::create::endpoint;
 use super::input::Connect;
 use super::show::{addresses, endpoint_id, mac_address};
-use crate::response::{ApiError, ApiResult, empty};
-use crate::request::{ApiRequest, read};
 use crate::fields::{Fields, time};
+use crate::request::{ApiRequest, read};
+use crate::response::{ApiError, ApiResult, empty};
 
 /// Returns the containers attached to a network, with their addresses. `network` lists the
 /// network's names and IDs.
@@ -142,7 +142,8 @@ pub async fn connect(mut req: ApiRequest) -> ApiResult {
 pub async fn disconnect(mut req: ApiRequest) -> ApiResult {
     let given: Connect = read(req.value().await?)?;
     let handle = super::containers(&req.api)?;
-    handle.disconnect(&given.container, req.variable("id"), given.force)
+    handle
+        .disconnect(&given.container, req.variable("id"), given.force)
         .await?;
     Ok(empty(StatusCode::OK))
 }

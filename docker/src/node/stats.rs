@@ -6,10 +6,10 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use serde_json::{Map, Value, json};
 use swarm_agent::containers::{ContainerView, Containers};
-use swarm_agent::runtime::personal::{ContainerStats, CpuStats};
+use swarm_agent::runtime::standalone::{ContainerStats, CpuStats};
 
-use crate::response::{self, ApiResult, ok};
 use crate::request::ApiRequest;
+use crate::response::{self, ApiResult, ok};
 
 /// Interval between samples.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ fn to_json(
             "storage_stats": {}, "cpu_stats": empty, "precpu_stats": empty, "memory_stats": {},
         }),
         Some(stats) => {
-            let disks = |read: fn(&swarm_agent::runtime::personal::DiskStats) -> (u64, u64)| {
+            let disks = |read: fn(&swarm_agent::runtime::standalone::DiskStats) -> (u64, u64)| {
                 let entries = stats.disks.iter().flat_map(|disk| {
                     let (major, minor) = disk.device;
                     let (read, written) = read(disk);

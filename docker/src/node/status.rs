@@ -89,7 +89,11 @@ mod tests {
             (70 * 86400, "2 months"),
             (800 * 86400, "2 years"),
         ] {
-            assert_eq!(human_duration(Duration::from_secs(seconds)), words, "{seconds}");
+            assert_eq!(
+                human_duration(Duration::from_secs(seconds)),
+                words,
+                "{seconds}"
+            );
         }
     }
 

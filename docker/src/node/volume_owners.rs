@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use swarm_proto::v1::{Volume, VolumeAccess, VolumeOwner, VolumeOwnership};
 
-use crate::response::{ApiError, ApiResult, empty, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, ok};
 
 /// Maximum number of owners per assignment, and of label bytes per owner. A certificate's limits
 /// are no larger.
@@ -46,7 +46,9 @@ pub async fn assign(mut req: ApiRequest) -> ApiResult {
     let given: Assignment = req.json().await?;
     let ownership = ownership(given.owners)?;
     let handle = super::containers(&req.api)?;
-    handle.assign_volume(req.variable("name"), ownership).await?;
+    handle
+        .assign_volume(req.variable("name"), ownership)
+        .await?;
     Ok(empty(StatusCode::NO_CONTENT))
 }
 

@@ -6,9 +6,9 @@ use swarm_agent::containers::{Containers, VolumeView};
 use swarm_proto::v1::Volume;
 
 use super::input;
-use crate::response::{self, ApiError, ApiResult, empty, ok};
-use crate::request::ApiRequest;
 use crate::fields::time;
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult, empty, ok};
 use crate::swarm::read::reject_if_set;
 use crate::version::ApiVersion;
 

@@ -74,9 +74,7 @@ mod tests {
                 r#type: driver.to_owned(),
                 config: BTreeMap::from([(option.to_owned(), "1".to_owned())]),
             };
-            log_driver(&log)
-                .map(drop)
-                .map_err(|error| error.message)
+            log_driver(&log).map(drop).map_err(|error| error.message)
         };
         assert_eq!(log("", "max-size"), Ok(()));
         assert_eq!(log("syslog", "tag"), Ok(()));

@@ -23,9 +23,9 @@ use tonic::{Code, Status};
 use super::extra::{self, is_unset};
 use super::{availability, write};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, empty, ok};
-use crate::request::{ApiRequest, read};
 use crate::fields::{Fields, nanos, span};
+use crate::request::{ApiRequest, read};
+use crate::response::{ApiError, ApiResult, empty, ok};
 
 /// How long a request waits for a new manager to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -271,7 +271,12 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
         data_path_addr: given.data_path_addr,
         availability: availability(&given.availability)?.into(),
     };
-    let joined = req.api.local().join(request).await.map_err(membership_error)?;
+    let joined = req
+        .api
+        .local()
+        .join(request)
+        .await
+        .map_err(membership_error)?;
     let deadline = Instant::now() + READY_TIMEOUT;
     // Clients immediately query which role the node has joined with.
     while joined.get_ref().role() == NodeRole::Manager {
@@ -280,7 +285,10 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
             break;
         }
         if Instant::now() > deadline {
-            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, JOIN_TIMEOUT_MESSAGE));
+            return Err(ApiError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                JOIN_TIMEOUT_MESSAGE,
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -292,7 +300,12 @@ pub async fn join(mut req: ApiRequest) -> ApiResult {
 pub async fn leave(req: ApiRequest) -> ApiResult {
     let force = req.query.flag("force");
     let request = LeaveClusterRequest { force };
-    let left = req.api.local().leave(request).await.map_err(membership_error)?;
+    let left = req
+        .api
+        .local()
+        .leave(request)
+        .await
+        .map_err(membership_error)?;
     let warning = left.into_inner().warning;
     if !warning.is_empty() {
         tracing::warn!("{warning}");
@@ -432,7 +445,10 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     };
     (control.update_cluster(update).await).map_err(ApiError::from_write_status)?;
     if rotates {
-        control.rotate_root(root).await.map_err(ApiError::from_write_status)?;
+        control
+            .rotate_root(root)
+            .await
+            .map_err(ApiError::from_write_status)?;
     }
     if rotates_key {
         control

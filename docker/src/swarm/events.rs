@@ -25,10 +25,10 @@ use tonic::Status;
 
 use super::{nodes, write};
 use crate::Api;
-use crate::response::{self, ApiError, ApiResult};
-use crate::request::ApiRequest;
 use crate::fields::{Fields, parse_time};
 use crate::filters::Filters;
+use crate::request::ApiRequest;
+use crate::response::{self, ApiError, ApiResult};
 
 /// Number of events retained for `since` queries; the same as in dockerd.
 const RETAINED_MAX: usize = 256;
@@ -264,7 +264,11 @@ async fn follow_once(api: &Api) -> Result<(), Status> {
 
 /// Converts a store change to Docker's event. Returns `None` for snapshots and for node updates
 /// that change nothing that Docker reports.
-fn docker_event(action: WatchAction, new: &object::Object, old: Option<&object::Object>) -> Option<Event> {
+fn docker_event(
+    action: WatchAction,
+    new: &object::Object,
+    old: Option<&object::Object>,
+) -> Option<Event> {
     let word = match action {
         WatchAction::Create => "create",
         WatchAction::Update => "update",
@@ -438,7 +442,9 @@ pub async fn stream(req: ApiRequest) -> ApiResult {
     };
     // End the stream after a gap, so that the client knows that it missed events.
     let live = futures::stream::select(
-        until_lagged(new).map(Some).chain(futures::stream::iter([None])),
+        until_lagged(new)
+            .map(Some)
+            .chain(futures::stream::iter([None])),
         local_new.map(Some).chain(futures::stream::iter([None])),
     );
     let live = futures::stream::select(live, tasks.map(Some).chain(futures::stream::iter([None])));

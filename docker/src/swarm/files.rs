@@ -13,9 +13,9 @@ use swarm_proto::v1::{
 
 use super::read::reject_if_set;
 use super::write;
-use crate::response::{ApiError, ApiResult, empty, json, ok};
-use crate::request::ApiRequest;
 use crate::fields::Fields;
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, json, ok};
 
 /// The request body for a secret or a config.
 #[derive(Default, Deserialize)]

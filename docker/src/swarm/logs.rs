@@ -22,11 +22,11 @@ use tonic::transport::Channel as Connection;
 use tonic::{Code, Status};
 
 use crate::Api;
-use crate::response::{self, ApiResponse, ApiError, ApiResult};
-use crate::request::{ApiRequest, Query};
 use crate::fields::{parse_time, time};
 use crate::hijack::{Channel, MULTIPLEXED, RAW, frame};
 use crate::nodes::local;
+use crate::request::{ApiRequest, Query};
+use crate::response::{self, ApiError, ApiResponse, ApiResult};
 
 /// Timeout for a node to open a log. One hung node delays the whole output by this long.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -211,7 +211,8 @@ impl Readers {
             task: task.id.clone(),
             ..request
         };
-        let opening = async { Ok::<_, ApiError>(self.of(&task.node_id).await?.logs(request).await) };
+        let opening =
+            async { Ok::<_, ApiError>(self.of(&task.node_id).await?.logs(request).await) };
         let opened = tokio::time::timeout(OPEN_TIMEOUT, opening).await;
         let timed_out = |_| ApiError::from(Status::unavailable("its node did not respond in time"));
         let lines = match opened.map_err(timed_out)?? {
@@ -277,7 +278,11 @@ async fn followed(
         ..WatchRequest::default()
     };
     let api = Arc::clone(&readers.api);
-    let watch = api.control().watch(watch_request.clone()).await?.into_inner();
+    let watch = api
+        .control()
+        .watch(watch_request.clone())
+        .await?
+        .into_inner();
     let changes = stream::unfold(watch, move |mut watch| {
         let (api, watch_request) = (Arc::clone(&api), watch_request.clone());
         async move {
@@ -286,7 +291,12 @@ async fn followed(
                     Ok(message) => return Some((message?.events, watch)),
                     // The client lagged. Restart the watch, which resends all tasks.
                     Err(status) if status.code() == Code::Aborted => {
-                        watch = api.control().watch(watch_request.clone()).await.ok()?.into_inner();
+                        watch = api
+                            .control()
+                            .watch(watch_request.clone())
+                            .await
+                            .ok()?
+                            .into_inner();
                     }
                     Err(_) => return None,
                 }

@@ -45,7 +45,9 @@ pub async fn list_all(api: &Api) -> Result<Vec<Value>, ApiError> {
         Ok(networks) => networks,
         Err(status) if status.code() == Code::Unavailable => {
             let fetched = match api.containers() {
-                Some(handle) => timeout(MANAGER_TIMEOUT, handle.cluster_networks()).await.ok(),
+                Some(handle) => timeout(MANAGER_TIMEOUT, handle.cluster_networks())
+                    .await
+                    .ok(),
                 None => None,
             };
             let held = of_cluster.into_iter().filter_map(|held| held.network);
@@ -106,7 +108,9 @@ pub async fn list_filtered(api: &Api, filters: &Filters, mut networks: Vec<Value
     if let Some(kind) =
         (filters.of("type").iter()).find(|kind| !matches!(kind.as_str(), "custom" | "builtin"))
     {
-        return Err(ApiError::bad_request(format!("invalid filter: 'type'='{kind}'")));
+        return Err(ApiError::bad_request(format!(
+            "invalid filter: 'type'='{kind}'"
+        )));
     }
     networks.retain(|network| passes(filters, network));
     if let Some(dangling) = filters.flag("dangling")? {
@@ -159,7 +163,9 @@ pub fn find<'a>(networks: &'a [Value], reference: &str) -> Result<&'a Value, Api
     let found: Vec<_> = networks.iter().filter(begins).collect();
     match found.as_slice() {
         [one] if !reference.is_empty() => Ok(one),
-        [] | [_] => Err(ApiError::not_found(format!("network {reference} not found"))),
+        [] | [_] => Err(ApiError::not_found(format!(
+            "network {reference} not found"
+        ))),
         several => Err(ambiguous(reference, several.len(), "ID prefix")),
     }
 }

@@ -11,10 +11,10 @@ use swarm_proto::v1::{
 };
 
 use super::{availability, write};
-use crate::response::{ApiError, ApiResult, empty, ok};
-use crate::request::ApiRequest;
 use crate::fields::Fields;
 use crate::node::warnings::log_drivers;
+use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, ok};
 
 /// Returns Docker's name for a node role.
 #[must_use]
@@ -126,13 +126,17 @@ pub async fn list(req: ApiRequest) -> ApiResult {
     let role = |text: &String| match text.as_str() {
         "worker" => Ok(NodeRole::Worker.into()),
         "manager" => Ok(NodeRole::Manager.into()),
-        _ => Err(ApiError::bad_request(format!("Invalid role filter: '{text}'"))),
+        _ => Err(ApiError::bad_request(format!(
+            "Invalid role filter: '{text}'"
+        ))),
     };
     let roles: Result<_, _> = filters.of("role").iter().map(role).collect();
     if let Some(text) = (filters.of("membership").iter())
         .find(|text| !matches!(text.as_str(), "accepted" | "pending"))
     {
-        return Err(ApiError::bad_request(format!("Invalid membership filter: '{text}'")));
+        return Err(ApiError::bad_request(format!(
+            "Invalid membership filter: '{text}'"
+        )));
     }
     let request = ListNodesRequest {
         filters: Some(Common {
@@ -179,7 +183,12 @@ pub async fn update(mut req: ApiRequest) -> ApiResult {
     let role = match given.role.to_ascii_lowercase().as_str() {
         "worker" => NodeRole::Worker,
         "manager" => NodeRole::Manager,
-        _ => return Err(ApiError::bad_request(format!("invalid Role: {:?}", given.role))),
+        _ => {
+            return Err(ApiError::bad_request(format!(
+                "invalid Role: {:?}",
+                given.role
+            )));
+        }
     };
     if given.availability.is_empty() {
         return Err(ApiError::bad_request("invalid Availability: \"\""));

@@ -19,9 +19,9 @@ use super::input::{
     UpdateConfig, VolumeOptions,
 };
 use super::{extra, write};
-use crate::response::ApiError;
-use crate::request::read;
 use crate::fields::span;
+use crate::request::read;
+use crate::response::ApiError;
 
 /// Converts a service spec. Fields without a protobuf equivalent go into `docker_extra`.
 ///
@@ -238,9 +238,9 @@ fn container_spec(spec: ContainerSpec) -> Result<v1::ContainerSpec, ApiError> {
 fn references(given: Vec<FileReference>) -> Result<Vec<v1::FileReference>, ApiError> {
     let number = |what: &str, text: &str| match text {
         "" => Ok(0),
-        text => text
-            .parse()
-            .map_err(|_| ApiError::bad_request(format!("invalid {what} {text:?}: it must be a number"))),
+        text => text.parse().map_err(|_| {
+            ApiError::bad_request(format!("invalid {what} {text:?}: it must be a number"))
+        }),
     };
     let reference = |one: FileReference| {
         reject_if_set("a runtime config", &one.runtime)?;

@@ -10,8 +10,8 @@ use swarm_proto::v1::{
 use tonic::{Code, Status};
 
 use super::{read, registry_auth, write};
-use crate::response::{ApiError, ApiResult, empty, json, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, empty, json, ok};
 
 /// First feature level at which managers store `docker_extra` in a service spec.
 const DOCKER_EXTRA_LEVEL: u32 = 3;
@@ -203,8 +203,7 @@ fn keep_policies(old: &Service, new: &mut ServiceSpec) {
 /// `service rm`
 pub async fn remove(req: ApiRequest) -> ApiResult {
     let r#ref = req.variable("id").to_owned();
-    (req
-        .api
+    (req.api
         .control()
         .remove_service(RemoveServiceRequest { r#ref })
         .await)

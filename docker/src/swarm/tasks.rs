@@ -11,8 +11,8 @@ use swarm_proto::v1::{
 
 use super::{networks, write};
 use crate::Api;
-use crate::response::{ApiError, ApiResult, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, ok};
 
 /// Converts a task's network attachments to Docker's JSON.
 fn attachments(task: &Task, networks: &BTreeMap<String, Value>) -> Vec<Value> {
@@ -34,7 +34,8 @@ async fn networks_of(api: &Api, tasks: &[Task]) -> Result<BTreeMap<String, Value
         return Ok(BTreeMap::new());
     }
     let found: Vec<Network> = api.networks(ListNetworksRequest::default()).await?;
-    let shown = (found.iter()).map(|network| (network.id.clone(), networks::show::of_task(network)));
+    let shown =
+        (found.iter()).map(|network| (network.id.clone(), networks::show::of_task(network)));
     Ok(shown.collect())
 }
 
@@ -144,11 +145,7 @@ pub async fn list(req: ApiRequest) -> ApiResult {
 /// Inspects one task.
 pub async fn inspect(req: ApiRequest) -> ApiResult {
     let r#ref = req.variable("id").to_owned();
-    let task = req
-        .api
-        .control()
-        .get_task(GetTaskRequest { r#ref })
-        .await?;
+    let task = req.api.control().get_task(GetTaskRequest { r#ref }).await?;
     let task = [task.into_inner()];
     let networks = networks_of(&req.api, &task).await?;
     ok(&write::task(&task[0], attachments(&task[0], &networks)))

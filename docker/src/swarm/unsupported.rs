@@ -3,8 +3,8 @@
 use http::StatusCode;
 use serde_json::json;
 
-use crate::response::{ApiError, ApiResult, ok};
 use crate::request::ApiRequest;
+use crate::response::{ApiError, ApiResult, ok};
 
 /// Returns an empty list.
 pub async fn none(_: ApiRequest) -> ApiResult {

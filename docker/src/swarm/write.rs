@@ -72,7 +72,7 @@ pub fn service(service: &Service) -> Value {
         .maybe("ServiceStatus", status)
         .maybe(
             "JobStatus",
-            service.present_run().map(|run| {
+            service.current_run().map(|run| {
                 json!({
                     "JobIteration": {"Index": run.number},
                     "LastExecution": time(run.started_at.as_ref()),

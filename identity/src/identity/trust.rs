@@ -203,7 +203,10 @@ pub async fn query(identity: &Arc<Identity>, addr: &str) -> Result<Server, Strin
         Ok(Err(status)) => return Err(with_causes(status.message().to_owned(), &status)),
         Err(_) => return Err("the request timed out".to_owned()),
     };
-    let node_id = seen.lock().take().ok_or("the server presented no certificate")?;
+    let node_id = seen
+        .lock()
+        .take()
+        .ok_or("the server presented no certificate")?;
     Ok(Server {
         node_id,
         replica: Replica {

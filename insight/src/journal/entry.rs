@@ -13,8 +13,8 @@ use swarm_proto::v1::{
 };
 use swarm_store::{AnyObject, Change, Event, State};
 
-use crate::why::ending;
 use crate::display;
+use crate::why::ending;
 
 /// Internal object kinds, which are not journalled.
 const INTERNAL_KINDS: [ObjectKind; 2] = [ObjectKind::StackRevision, ObjectKind::StagedPart];
@@ -347,9 +347,7 @@ fn of_service(old: &Service, new: &Service) -> String {
     if update(old) != update(new) {
         parts.push(match update(new) {
             Some(UpdateState::Updating) => "update started".to_owned(),
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
-                "update paused".to_owned()
-            }
+            Some(UpdateState::Paused | UpdateState::RollbackPaused) => "update paused".to_owned(),
             Some(UpdateState::Completed) => "update completed".to_owned(),
             Some(UpdateState::RollbackStarted) => "rollback started".to_owned(),
             Some(UpdateState::RollbackCompleted) => "rollback completed".to_owned(),

@@ -32,7 +32,7 @@ fn write(
 async fn open(dir: &Path, key: &DataKey, bytes_max: u64) -> Journal {
     let opened = Journal::open(
         SystemDisk::shared(),
-        Threads::Own,
+        Threads::Dedicated,
         dir.join("journal"),
         key,
         bytes_max,
@@ -197,7 +197,11 @@ async fn past_versions_of_objects_are_found() {
         panic!("one change")
     };
     assert!(gone.before.is_some() && gone.after.is_none());
-    assert_eq!(between(5, 45).await.len(), 0, "created and removed within the range");
+    assert_eq!(
+        between(5, 45).await.len(),
+        0,
+        "created and removed within the range"
+    );
 }
 
 #[tokio::test]

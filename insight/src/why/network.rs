@@ -60,7 +60,10 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         false => bad(
             "addresses",
             text.clone(),
-            vec![format!("waiting for an address: {}", display::short_list(&waiting, SHOWN))],
+            vec![format!(
+                "waiting for an address: {}",
+                display::short_list(&waiting, SHOWN)
+            )],
         ),
     });
     let services: Vec<String> = state
@@ -68,7 +71,8 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         .map(|service| service.name().to_owned())
         .collect();
     if !services.is_empty() {
-        explanation.parts
+        explanation
+            .parts
             .push(good("services", display::short_list(&services, SHOWN)));
     }
     if let Some(policy) = network.policy() {
@@ -94,7 +98,10 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
         false => good("nodes", display::short_list(&hosts, SHOWN)),
     });
     if network.removing {
-        let left: Vec<String> = tasks.iter().map(|task| display::task(state, task)).collect();
+        let left: Vec<String> = tasks
+            .iter()
+            .map(|task| display::task(state, task))
+            .collect();
         explanation.summary = format!(
             "{name} is being removed: waiting for {} to stop",
             display::short_list(&left, SHOWN)
@@ -106,7 +113,9 @@ pub(super) fn explain(view: &View<'_>, network: &Arc<Network>) -> Explained {
             "{name} has no address left: {} waiting for an address",
             count(waiting.len(), "task")
         );
-        explanation.advice.push(advice_for(&explanation.code, "", ""));
+        explanation
+            .advice
+            .push(advice_for(&explanation.code, "", ""));
     } else if let Some((text, advice)) = overlap(view, network) {
         explanation.code = "subnet-overlap".to_owned();
         explanation.summary = format!("{name}: {text}");

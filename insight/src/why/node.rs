@@ -18,9 +18,7 @@ pub(crate) fn why_down(node: &Node) -> &'static str {
     let status = node.status.as_ref();
     match status.map_or("", |status| status.message.as_str()) {
         "left" => "it has left the swarm",
-        _ => {
-            "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers"
-        }
+        _ => "no heartbeat: the host or its swarmd is stopped, or it cannot reach the managers",
     }
 }
 
@@ -37,14 +35,19 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
     let state = node.status.as_ref().map(|status| status.state());
     let desired = availability(node);
     if is_lost(node) {
-        let text = format!("is down{}: {}", for_duration(since, view.now), why_down(node));
+        let text = format!(
+            "is down{}: {}",
+            for_duration(since, view.now),
+            why_down(node)
+        );
         explanation.summary = format!("{name} {text}");
         explanation.code = "node-down".to_owned();
         explanation.advice.push(advice_for("node-down", "", ""));
         explanation.parts.push(bad("state", text, Vec::new()));
     } else if state == Some(NodeState::Ready) {
         let tasks = count(tasks.len(), "task");
-        explanation.parts
+        explanation
+            .parts
             .push(good("state", "ready: the managers receive its heartbeats"));
         (explanation.summary, explanation.code) = match desired {
             NodeAvailability::Active => {
@@ -62,15 +65,20 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
     } else {
         explanation.summary = format!("{name} has never connected");
         explanation.code = "node-down".to_owned();
-        explanation.parts
-            .push(bad("state", "its agent has never sent a heartbeat", Vec::new()));
+        explanation.parts.push(bad(
+            "state",
+            "its agent has never sent a heartbeat",
+            Vec::new(),
+        ));
     }
     if desired != NodeAvailability::Active {
         let text = match desired {
             NodeAvailability::Pause => "pause: no new tasks",
             _ => "drain: no tasks",
         };
-        explanation.parts.push(bad("availability", text, Vec::new()));
+        explanation
+            .parts
+            .push(bad("availability", text, Vec::new()));
         explanation.advice.push(format!(
             "`swarm node update --availability active {name}` lets it accept tasks again"
         ));
@@ -86,7 +94,11 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
     let description = node.description.clone().unwrap_or_default();
     if let Some(all) = description.resources {
         let (mut cpus, mut memory) = (0, 0);
-        for task in view.state.tasks_on_node(&node.id).filter(|task| is_running(task)) {
+        for task in view
+            .state
+            .tasks_on_node(&node.id)
+            .filter(|task| is_running(task))
+        {
             let resources = task.spec.as_ref().and_then(|spec| spec.resources);
             let reserved = resources.and_then(|resources| resources.reservations);
             let reserved = reserved.unwrap_or_default();
@@ -104,7 +116,8 @@ pub(super) fn explain(view: &View<'_>, node: &Arc<Node>) -> Explained {
         explanation.parts.push(good("reserved", text));
     }
     if !tasks.is_empty() {
-        explanation.parts
+        explanation
+            .parts
             .push(good("tasks", display::short_list(&tasks, TASKS_SHOWN)));
     }
     explanation.well = explanation.code.is_empty();

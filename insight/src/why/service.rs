@@ -44,7 +44,9 @@ pub struct Replica<'a> {
 impl<'a> ServiceHealth<'a> {
     /// Returns the unhealthy replicas.
     pub(crate) fn problems(&self) -> impl Iterator<Item = &Replica<'a>> {
-        self.replicas.iter().filter(|replica| !replica.state.healthy)
+        self.replicas
+            .iter()
+            .filter(|replica| !replica.state.healthy)
     }
 
     /// Returns the worst unhealthy replica, preferring one that is not running.
@@ -59,7 +61,7 @@ impl<'a> ServiceHealth<'a> {
 #[must_use]
 pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealth<'a> {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode);
-    let run = service.present_run().map_or(0, |run| run.number);
+    let run = service.current_run().map_or(0, |run| run.number);
     let mut replicas: BTreeMap<(u64, &str), Vec<&Arc<Task>>> = BTreeMap::new();
     let is_global = matches!(
         mode.and_then(|mode| mode.mode),
@@ -102,7 +104,11 @@ pub fn service_health<'a>(view: &View<'a>, service: &'a Service) -> ServiceHealt
             slot => format!("{}.{slot}", service.name()),
         };
         health.running += usize::from(current_state.runs);
-        health.replicas.push(Replica { name, state: current_state, tasks });
+        health.replicas.push(Replica {
+            name,
+            state: current_state,
+            tasks,
+        });
     }
     health
 }
@@ -120,10 +126,7 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedU
     let status = service.update_status.as_ref()?;
     let (what, rolled_back) = match status.state() {
         UpdateState::Paused => ("its update was paused", false),
-        UpdateState::RollbackPaused => (
-            "its rollback was paused",
-            false,
-        ),
+        UpdateState::RollbackPaused => ("its rollback was paused", false),
         UpdateState::RollbackCompleted => ("its last update was rolled back", true),
         _ => return None,
     };
@@ -144,14 +147,19 @@ pub(crate) fn stopped(view: &View<'_>, service: &Service) -> Option<InterruptedU
     let failed = tasks.find(|task| is_named(task) || was_rolled_back(task));
     let why = match failed {
         Some(task) => ending(task).1,
-        None if status.message == "rollback completed" => String::new(), None => status.message.clone(),
+        None if status.message == "rollback completed" => String::new(),
+        None => status.message.clone(),
     };
     let why = if why.is_empty() {
         why
     } else {
         format!(": {why}")
     };
-    let completed = status.completed_at.as_ref().filter(|_| rolled_back); let when = completed.map_or_else(String::new, |at| format!(" ({})", display::ago(at, view.now))); Some(InterruptedUpdate {
+    let completed = status.completed_at.as_ref().filter(|_| rolled_back);
+    let when = completed.map_or_else(String::new, |at| {
+        format!(" ({})", display::ago(at, view.now))
+    });
+    Some(InterruptedUpdate {
         text: format!("{what}{why}{when}"),
         rolled_back,
     })
@@ -195,7 +203,7 @@ pub(crate) fn closed_ports(view: &View<'_>, service: &Service) -> Vec<String> {
 
 /// Builds the explanation part for a job's latest run.
 fn run(service: &Service) -> Option<ExplanationPart> {
-    let run = service.present_run()?;
+    let run = service.current_run()?;
     Some(match run.state() {
         RunState::Running => good("run", format!("number {} is running", run.number)),
         RunState::Failed => bad(
@@ -222,12 +230,16 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode?.mode);
     let fits_nowhere = matches!(mode, Some(Mode::Global(_))) && health.wanted == 0;
     if fits_nowhere {
-        explanation.parts
-            .push(bad("nodes", "no node is eligible", nodes(view, &next_task(service))));
+        explanation.parts.push(bad(
+            "nodes",
+            "no node is eligible",
+            nodes(view, &next_task(service)),
+        ));
     }
     let closed = closed_ports(view, service);
     if !closed.is_empty() {
-        explanation.parts
+        explanation
+            .parts
             .push(bad("ports", "not open on every node", closed.clone()));
         explanation.advice.push(advice_for("port-taken", &name, ""));
     }
@@ -243,11 +255,16 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
         (
             None,
             Some(Replica {
-                name: task, state: current_state, ..
+                name: task,
+                state: current_state,
+                ..
             }),
         ) => {
             let running = health.running;
-            format!("{running} of {} running; {task} {}", health.wanted, current_state.text)
+            format!(
+                "{running} of {} running; {task} {}",
+                health.wanted, current_state.text
+            )
         }
         (None, None) if fits_nowhere => format!("{name} has no task: no node is eligible"),
         (None, None) if health.wanted == 0 => format!("{name} needs no tasks"),
@@ -258,7 +275,8 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
         }
         (None, None) => format!("healthy: {} as desired", count(health.wanted, "task")),
     };
-    explanation.well = service.reason.is_none() && worst.is_none() && closed.is_empty() && held.is_none();
+    explanation.well =
+        service.reason.is_none() && worst.is_none() && closed.is_empty() && held.is_none();
     explanation.code = match (&service.reason, worst) {
         (Some(reason), _) => reason.code.clone(),
         (None, Some(replica)) => replica.state.code.clone(),
@@ -274,12 +292,16 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
         tasks,
     } in health.problems()
     {
-        match problems.iter_mut().find(|(_, known, _)| *known == current_state) {
+        match problems
+            .iter_mut()
+            .find(|(_, known, _)| *known == current_state)
+        {
             Some((names, _, _)) => names.push(task.clone()),
             None => problems.push((vec![task.clone()], current_state, tasks)),
         }
     }
-    problems.sort_by_key(|(_, current_state, _)| (current_state.runs, current_state.is_transient()));
+    problems
+        .sort_by_key(|(_, current_state, _)| (current_state.runs, current_state.is_transient()));
     let omitted: usize = (problems.iter().skip(PROBLEMS_SHOWN))
         .map(|(names, _, _)| names.len())
         .sum();
@@ -292,8 +314,11 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
                 part: explanation.parts.len(),
             });
         }
-        explanation.parts
-            .push(bad(display::short_list(&names, NAMES_SHOWN), &current_state.text, lines));
+        explanation.parts.push(bad(
+            display::short_list(&names, NAMES_SHOWN),
+            &current_state.text,
+            lines,
+        ));
         let advice = advice_for(&current_state.code, &name, &current_state.text);
         if !advice.is_empty() && !explanation.advice.contains(&advice) {
             explanation.advice.push(advice);
@@ -312,7 +337,10 @@ pub(super) fn explain(view: &View<'_>, service: &Arc<Service>) -> Explained {
             explanation.advice.push(advice);
         }
     }
-    let healthy = health.replicas.iter().filter(|replica| replica.state.healthy);
+    let healthy = health
+        .replicas
+        .iter()
+        .filter(|replica| replica.state.healthy);
     let healthy: Vec<String> = healthy
         .map(|replica| format!("{} {}", replica.name, replica.state.text))
         .collect();

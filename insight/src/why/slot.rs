@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_manager::clock::since_epoch;
-use swarm_manager::orchestrator::silence::kept_until;
+use swarm_manager::orchestrator::node_down::kept_until;
 use swarm_manager::orchestrator::view::{
     created_at, ended_by_itself, has_ended, is_good, is_lost, is_wanted, updated_at,
 };
@@ -157,7 +157,10 @@ fn running(view: &View<'_>, task: &Task, host: &str, failed: &[&Arc<Task>]) -> R
         Some(last) if task.restarts > 0 && ran < STABLE_AFTER => restarted(task, last, &text),
         _ => ReplicaState::healthy(text),
     };
-    ReplicaState { runs: true, ..current_state }
+    ReplicaState {
+        runs: true,
+        ..current_state
+    }
 }
 
 /// Describes a restarted task that may fail as its predecessors did.
@@ -185,7 +188,11 @@ fn waiting(view: &View<'_>, task: &Task, failed: &[&Arc<Task>]) -> ReplicaState 
         (WAITS_FOR_SERVICE, _) => ReplicaState::problem(&reason.code, message, message.clone()),
         _ => {
             let elapsed = for_duration(reason.since.as_ref(), view.now);
-            ReplicaState::problem(&reason.code, message, format!("has been waiting{elapsed}: {message}"))
+            ReplicaState::problem(
+                &reason.code,
+                message,
+                format!("has been waiting{elapsed}: {message}"),
+            )
         }
     }
 }
@@ -228,17 +235,18 @@ fn delayed(view: &View<'_>, task: &Task, last: &Task) -> ReplicaState {
         true => "ended",
         false => "could not be started",
     };
-    let text = format!(
-        "{verb}: {how}; retrying {when}, after {}",
-        in_a_row(task)
-    );
+    let text = format!("{verb}: {how}; retrying {when}, after {}", in_a_row(task));
     ReplicaState::problem(&code, &how, text)
 }
 
 /// Describes a slot that has no current task.
 fn without_task(view: &View<'_>, tasks: &[&Arc<Task>]) -> ReplicaState {
     let Some(last) = tasks.last() else {
-        return ReplicaState::problem("pending", "has not been created yet", "has not been created yet".to_owned());
+        return ReplicaState::problem(
+            "pending",
+            "has not been created yet",
+            "has not been created yet".to_owned(),
+        );
     };
     if !has_ended(last) {
         let host = display::host(view.state, &last.node_id);
@@ -265,7 +273,10 @@ fn gave_up(policy: &RestartPolicy) -> String {
     match (policy.condition(), policy.max_attempts) {
         (RestartCondition::None, _) => "its restart condition is none".to_owned(),
         (_, 0) => "the managers have not decided yet".to_owned(),
-        (_, most) => format!("its restart policy allows only {}", count(most as usize, "attempt")),
+        (_, most) => format!(
+            "its restart policy allows only {}",
+            count(most as usize, "attempt")
+        ),
     }
 }
 
@@ -295,10 +306,7 @@ pub(crate) fn ending(task: &Task) -> (String, String) {
     let none = TaskStatus::default();
     let status = task.status.as_ref().unwrap_or(&none);
     if task.state() == TaskState::Complete {
-        return (
-            ENDED.to_owned(),
-            "it exited with code 0".to_owned(),
-        );
+        return (ENDED.to_owned(), "it exited with code 0".to_owned());
     }
     let code = status.reason.as_ref().map_or("", |reason| &reason.code);
     let how = match (code, exit_code(task)) {

@@ -28,6 +28,8 @@ pub(super) fn summary(view: &View<'_>, service: &Service) -> ExplanationPart {
         0 => String::new(),
         number => format!(", version {number}"),
     };
-    let since = service.revised_at.as_ref().map_or_else(String::new, |at| format!(", deployed {}", display::ago(at, view.now)));
+    let since = service.revised_at.as_ref().map_or_else(String::new, |at| {
+        format!(", deployed {}", display::ago(at, view.now))
+    });
     good("desired", format!("{what}, image {image}{version}{since}"))
 }

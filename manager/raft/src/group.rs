@@ -4,13 +4,13 @@
 //! has had no effect. Starts no loops; the owner runs [`Group::watch`] and
 //! [`Group::maintain_membership`].
 
-pub(crate) mod responses;
 pub(crate) mod join;
 mod leadership;
 mod members;
 mod propose;
 mod read;
 pub(crate) mod read_rounds;
+pub(crate) mod responses;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,15 +26,15 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::responses::LocalError;
 use self::read_rounds::ReadRounds;
+use self::responses::LocalError;
 use crate::error::FatalReporter;
 use crate::proposals::Proposals;
+use crate::snapshot_policy::{LogMeter, SnapshotThresholds};
 use crate::state_machine::StateMachine;
 use crate::timing::RaftTiming;
 use crate::transport::Pool;
 use crate::types::{LogId, TypeConfig};
-use crate::snapshot_policy::{SnapshotThresholds, LogMeter};
 
 /// A member's position in the Raft protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

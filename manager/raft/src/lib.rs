@@ -18,11 +18,11 @@ mod proposals;
 mod runtime;
 mod service;
 mod snapshot;
+mod snapshot_policy;
 mod state_machine;
 mod timing;
 mod transport;
 mod types;
-mod snapshot_policy;
 
 pub use config::RaftConfig;
 pub use epoch::{found, salvage};

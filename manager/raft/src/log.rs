@@ -20,15 +20,15 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
-use swarm_disk::{Blocking, WorkerHandle, Threads};
+use swarm_disk::{Blocking, Threads, WorkerHandle};
 use swarm_identity::DataKey;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::errors::chain;
-use swarm_proto::museum::Bug;
 
-use crate::log_database::{LogDatabase, Mark, Recovered, entry_size};
 use crate::error::{DiskError, FatalReporter};
+use crate::log_database::{LogDatabase, Mark, Recovered, entry_size};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use swarm_identity::seal::Sealer;
 
@@ -521,8 +521,8 @@ impl DiskWriter {
         let only = |one: fn(&Job) -> bool, other: fn(&Job) -> bool| {
             batch.iter().any(one) && !batch.iter().any(other)
         };
-        sync &= !(Bug::AckedBeforeSync.is_back() && only(appends, votes));
-        sync &= !(Bug::VoteNotSynced.is_back() && only(votes, appends));
+        sync &= !(Bug::AckedBeforeSync.enabled() && only(appends, votes));
+        sync &= !(Bug::VoteNotSynced.enabled() && only(votes, appends));
         if sync {
             self.disk.sync().await?;
             self.disk

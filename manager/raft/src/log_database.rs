@@ -18,7 +18,7 @@ use std::sync::Arc;
 use openraft::entry::RaftEntry as _;
 use swarm_disk::{Database, DatabaseError, File, Pairs, Tree};
 
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 
 use crate::error::DiskError;
 use crate::types::{Entry, LogId, Vote, decode, encode};
@@ -221,7 +221,7 @@ impl LogDatabase {
             .await
             .map_err(|e| DiskError::io("fsync", dir, e))?;
         let recovered = disk.recover()?;
-        let recovered = if Bug::CutToCommitted.is_back()
+        let recovered = if Bug::CutToCommitted.enabled()
             && let Some(committed) = recovered.committed
             && recovered.purged < Some(committed)
             && recovered.last > Some(committed)
@@ -430,7 +430,12 @@ impl LogDatabase {
         self.log.range(from, to)
     }
 
-    fn open_part(&self, index: u64, part: u16, value: &[u8]) -> Result<(RecordHeader, Vec<u8>), DiskError> {
+    fn open_part(
+        &self,
+        index: u64,
+        part: u16,
+        value: &[u8],
+    ) -> Result<(RecordHeader, Vec<u8>), DiskError> {
         let plain = self
             .sealer
             .open(&associated_data("raft_log", &key(index, part)), value)
@@ -444,7 +449,10 @@ impl LogDatabase {
     fn open_record(&self, first: u64, part: u16, value: &[u8]) -> Result<LogRecord, DiskError> {
         let (head, payload) = self.open_part(first, part, value)?;
         if part != 0 {
-            return Err(self.damaged(key_name(first, part), "the first part of the entry is missing"));
+            return Err(self.damaged(
+                key_name(first, part),
+                "the first part of the entry is missing",
+            ));
         }
         if head.parts > 1 {
             return Ok(LogRecord::FirstPart(head, payload));
@@ -473,7 +481,9 @@ impl LogDatabase {
             }
             let (of, piece) = self.open_part(index, part, &value)?;
             if of != head {
-                return Err(self.damaged(key_name(index, part), "the part belongs to another entry"));
+                return Err(
+                    self.damaged(key_name(index, part), "the part belongs to another entry")
+                );
             }
             bytes.extend_from_slice(&piece);
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use swarm_disk::Disk;
 
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 
 use crate::error::{DiskError, StartError};
 use crate::types::{decode, encode};
@@ -59,7 +59,7 @@ pub(crate) async fn save(
     let temp_path = dir.join("member.writing");
     let plain = encode(member).map_err(|e| DiskError::io("encode", &path, e))?;
     let sealed = sealer.seal(FILE.as_bytes(), &plain);
-    if Bug::OldRaftId.is_back() {
+    if Bug::OldRaftId.enabled() {
         let beside = dir.with_extension("member");
         let _ = swarm_disk::replace(disk, &beside, &dir.with_extension("new"), &[&sealed]).await;
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use swarm_disk::{Blocking, Disk};
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::raft_server::RaftServer;
 use swarm_proto::v1::store_action::Action;
 use swarm_proto::v1::{JoinRequest, Transaction};
@@ -28,21 +28,19 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::RaftConfig;
 use crate::error::{DiskError, FatalReporter, RaftFatal, StartError};
-use crate::group::responses::{allocation, is_permanent};
 use crate::group::join::join_at;
+use crate::group::responses::{allocation, is_permanent};
 use crate::group::{Core, Group, Progress};
 use crate::log::{LogEnd, LogStore, WriterHandle};
 use crate::member_file::{self, MemberFile};
 use crate::runtime::RaftRuntime;
 use crate::service::RaftService;
 use crate::snapshot::Snapshots;
+use crate::snapshot_policy::{LogMeter, SnapshotThresholds};
 use crate::state_machine::StateMachine;
-use crate::timing::{
-    FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, UNREACHABLE_AFTER,
-};
+use crate::timing::{FIND_GROUP_MAX, FIND_GROUP_RETRY, FIRST_LEAD_MAX, UNREACHABLE_AFTER};
 use crate::transport::{Network, Pool, RAFT_MESSAGE_MAX, leader_hint};
 use crate::types::Peer;
-use crate::snapshot_policy::{SnapshotThresholds, LogMeter};
 use swarm_identity::seal::Sealer;
 
 /// Raft ID of the manager that creates the cluster.
@@ -95,7 +93,11 @@ impl RaftNode {
             let leads = leadership.wait_for(|leadership| leadership.is_leader);
             match tokio::time::timeout(FIRST_LEAD_MAX, leads).await {
                 Ok(Ok(_)) => {}
-                _ => return Err(StartError::Core("the first manager did not become leader".into())),
+                _ => {
+                    return Err(StartError::Core(
+                        "the first manager did not become leader".into(),
+                    ));
+                }
             }
             let has_id =
                 |action: &Option<Action>| matches!(action, Some(Action::AllocateRaftId(_)));
@@ -149,7 +151,7 @@ impl RaftNode {
     ) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
         Box::pin(async move {
             member_file::prepare(&*config.disk, &config.dir)?;
-            if Bug::OldRaftId.is_back() {
+            if Bug::OldRaftId.enabled() {
                 let (disk, sealer) = (&*config.disk, Sealer::new(&config.data_key));
                 let node_id = config.identity.peer().node_id.to_string();
                 if let Some(member) = member_file::before(disk, &config.dir, &sealer, &node_id) {

@@ -127,8 +127,14 @@ mod tests {
         }
 
         /// Returns the proposal's result if it is already known.
-        fn result(&self, pending_proposal: &mut PendingProposal, term: Option<u64>) -> Option<ProposalResult> {
-            pending_proposal.result(term, self.log.subscribe()).now_or_never()
+        fn result(
+            &self,
+            pending_proposal: &mut PendingProposal,
+            term: Option<u64>,
+        ) -> Option<ProposalResult> {
+            pending_proposal
+                .result(term, self.log.subscribe())
+                .now_or_never()
         }
     }
 
@@ -142,7 +148,10 @@ mod tests {
         member.log.send_replace(entry(5, 12));
         let result = member.result(&mut pending_proposal, Some(4));
         assert_eq!(result, Some(ProposalResult::Applied(11, Outcome(Ok(())))));
-        assert_eq!(member.result(&mut other, Some(4)), Some(ProposalResult::Never));
+        assert_eq!(
+            member.result(&mut other, Some(4)),
+            Some(ProposalResult::Never)
+        );
     }
 
     #[test]
@@ -155,7 +164,10 @@ mod tests {
         // A proposal that is not restricted to a term may still be applied.
         assert_eq!(member.result(&mut pending_proposal, None), None);
         assert_eq!(member.result(&mut pending_proposal, Some(5)), None);
-        assert_eq!(member.result(&mut pending_proposal, Some(4)), Some(ProposalResult::Never));
+        assert_eq!(
+            member.result(&mut pending_proposal, Some(4)),
+            Some(ProposalResult::Never)
+        );
     }
 
     #[test]
@@ -167,7 +179,10 @@ mod tests {
         member.log.send_replace(entry(6, 40));
         assert_eq!(member.result(&mut before, Some(4)), None);
         assert_eq!(member.result(&mut before, Some(6)), None);
-        assert_eq!(member.result(&mut after, Some(4)), Some(ProposalResult::Never));
+        assert_eq!(
+            member.result(&mut after, Some(4)),
+            Some(ProposalResult::Never)
+        );
     }
 
     #[test]

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use swarm_identity::{Caller, PeerIdentity};
 use swarm_proto::NodeId;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::{
     JoinRequest, JoinResponse, LeaveRequest, LeaveResponse, MembersRequest, MembersResponse,
     NodeRole, ProposeRequest, ProposeResponse, RaftMessage, ReadIndexRequest, ReadIndexResponse,
@@ -24,7 +24,7 @@ use swarm_store::ProposeError;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::group::Group;
-use crate::group::responses::{LocalError, refused, member_to_proto};
+use crate::group::responses::{LocalError, member_to_proto, refused};
 use crate::types::{Command, Records, Snapshot, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// Maximum size of a received snapshot in bytes, to bound memory use.
@@ -128,7 +128,7 @@ impl raft_server::Raft for RaftService {
         request: Request<RaftMessage>,
     ) -> Result<Response<RaftMessage>, Status> {
         let rpc: AppendEntriesRequest<TypeConfig> = self.body(request)?;
-        if Bug::AnsweredUntaken.is_back() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
+        if Bug::AnsweredUntaken.enabled() && !rpc.entries.is_empty() && rand::random_ratio(1, 8) {
             let taken = openraft::raft::AppendEntriesResponse::<TypeConfig>::Success;
             return self.response(Ok::<_, Status>(taken));
         }
@@ -240,7 +240,9 @@ impl raft_server::Raft for RaftService {
                     rejection: Some(rejection),
                 }))
             }
-            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::NotLeader(leader)) => {
+                Err(refused("this manager is not the leader", leader))
+            }
             Err(LocalError::Failed(error)) => Err(Status::aborted(error.to_string())),
         }
     }
@@ -254,7 +256,9 @@ impl raft_server::Raft for RaftService {
             Ok(members) => Ok(Response::new(MembersResponse {
                 members: members.into_iter().map(member_to_proto).collect(),
             })),
-            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::NotLeader(leader)) => {
+                Err(refused("this manager is not the leader", leader))
+            }
             Err(LocalError::Failed(error)) => Err(refused(&error.to_string(), None)),
         }
     }
@@ -266,7 +270,9 @@ impl raft_server::Raft for RaftService {
         self.manager(&request)?;
         match self.group.read_index_here().await {
             Ok(index) => Ok(Response::new(ReadIndexResponse { index })),
-            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::NotLeader(leader)) => {
+                Err(refused("this manager is not the leader", leader))
+            }
             Err(LocalError::Failed(error)) => Err(refused(&error.to_string(), None)),
         }
     }

@@ -20,11 +20,13 @@ use swarm_disk::{Blocking, Disk, Replacement};
 use swarm_store::{PIECE_MAX, State};
 use tokio::sync::Semaphore;
 
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::errors::chain;
-use swarm_proto::museum::Bug;
 
 use crate::error::{DiskError, FatalReporter};
-use crate::types::{CodecError, LogId, SnapshotSource, Records, Snapshot, SnapshotMeta, decode, encode};
+use crate::types::{
+    CodecError, LogId, Records, Snapshot, SnapshotMeta, SnapshotSource, decode, encode,
+};
 use swarm_identity::seal::{OVERHEAD, Sealer};
 
 /// The magic number of a snapshot file, including the format version.
@@ -151,7 +153,7 @@ impl Snapshots {
         let temp_path = path.with_extension("writing");
         let file = sealed(&self.sealer, meta, state);
         let file = file.map_err(|e| DiskError::io("encode", &path, e))?;
-        if Bug::SnapshotNotSynced.is_back() {
+        if Bug::SnapshotNotSynced.enabled() {
             let whole = file.collect::<Vec<_>>().concat();
             let write = || {
                 self.disk.open(&temp_path)?.write_at(&whole, 0)?;
@@ -383,7 +385,11 @@ impl<'a> SnapshotFile<'a> {
             return Err("cut short".to_owned());
         };
         open_piece(sealer, &associated_data(*id, end, true), &file[sealed_end])?;
-        let meta = open_piece(sealer, &associated_data(*id, META, false), &file[sealed_meta])?;
+        let meta = open_piece(
+            sealer,
+            &associated_data(*id, META, false),
+            &file[sealed_meta],
+        )?;
         pieces.remove(0);
         Ok(Self {
             meta: decode(&meta).map_err(|error| error.to_string())?,

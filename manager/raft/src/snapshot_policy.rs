@@ -85,7 +85,13 @@ impl IdleTimer {
 
     /// Returns whether the cluster has been idle long enough for this manager's snapshot, which
     /// follows those of `rank` other managers. `before` holds the totals at the last snapshot.
-    pub(crate) fn is_idle(&mut self, at: Instant, before: AppliedTotals, now: AppliedTotals, rank: u64) -> bool {
+    pub(crate) fn is_idle(
+        &mut self,
+        at: Instant,
+        before: AppliedTotals,
+        now: AppliedTotals,
+        rank: u64,
+    ) -> bool {
         let Some((since, changes)) = self.last_sample else {
             self.last_sample = Some((at, now.changes));
             return false;
@@ -132,11 +138,18 @@ impl LogMeter {
             changes: self.totals.changes + changes,
         };
         let step = self.keep / STEPS;
-        let last = self.checkpoints.back().map_or(0, |checkpoint| checkpoint.bytes);
+        let last = self
+            .checkpoints
+            .back()
+            .map_or(0, |checkpoint| checkpoint.bytes);
         if self.checkpoints.is_empty() || self.totals.bytes - last >= step {
             self.checkpoints.push_back(self.totals);
         }
-        while self.checkpoints.get(1).is_some_and(|checkpoint| self.is_enough(checkpoint)) {
+        while self
+            .checkpoints
+            .get(1)
+            .is_some_and(|checkpoint| self.is_enough(checkpoint))
+        {
             self.checkpoints.pop_front();
         }
     }
@@ -160,7 +173,10 @@ impl LogMeter {
 
     /// Returns the last entry that can be purged while retaining at least `keep` bytes.
     pub(crate) fn purgeable(&self) -> Option<u64> {
-        let first = self.checkpoints.front().filter(|checkpoint| self.is_enough(checkpoint))?;
+        let first = self
+            .checkpoints
+            .front()
+            .filter(|checkpoint| self.is_enough(checkpoint))?;
         Some(first.index)
     }
 }
@@ -230,7 +246,12 @@ mod tests {
         let mut first = |rank: usize| {
             let mut sample = |seconds| {
                 let at = begin + Duration::from_secs(seconds);
-                timers[rank].is_idle(at, AppliedTotals::default(), AppliedTotals::default(), rank as u64)
+                timers[rank].is_idle(
+                    at,
+                    AppliedTotals::default(),
+                    AppliedTotals::default(),
+                    rank as u64,
+                )
             };
             (0..60).find(|seconds| sample(*seconds)).unwrap()
         };
@@ -241,7 +262,11 @@ mod tests {
             ..AppliedTotals::default()
         };
         let mut idle_timer = IdleTimer::new();
-        for (seconds, now) in [(0, AppliedTotals::default()), (3, AppliedTotals::default()), (6, busy)] {
+        for (seconds, now) in [
+            (0, AppliedTotals::default()),
+            (3, AppliedTotals::default()),
+            (6, busy),
+        ] {
             assert!(!idle_timer.is_idle(begin + Duration::from_secs(seconds), busy, now, 1));
         }
         let samples: Vec<bool> = [9, 12, 15]

@@ -19,14 +19,14 @@ use tokio::sync::watch;
 use swarm_proto::errors::chain;
 use swarm_proto::level::LEVEL;
 
-use crate::log_database::entry_size;
 use crate::error::{DiskError, FatalReporter};
+use crate::log_database::entry_size;
 use crate::proposals::Proposals;
-use crate::snapshot::{self, SnapshotReader, Restored, Snapshots};
+use crate::snapshot::{self, Restored, SnapshotReader, Snapshots};
+use crate::snapshot_policy::LogMeter;
 use crate::types::{
     Command, LogId, Outcome, Records, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::snapshot_policy::LogMeter;
 
 /// Maximum encoded size of a transaction that is applied directly on Raft's threads. A few actions
 /// take less time than waking another thread, but applying a thousand tasks on these high-priority

@@ -51,7 +51,9 @@ pub(crate) fn begin(
     })?;
     let present = root_of(cluster)?;
     if next.digest() == present.digest() {
-        return Err(Status::already_exists("this certificate is already the swarm's root CA"));
+        return Err(Status::already_exists(
+            "this certificate is already the swarm's root CA",
+        ));
     }
     let cross = present
         .cross_sign(&next, now)

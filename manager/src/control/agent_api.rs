@@ -119,8 +119,9 @@ impl Tasks for Control {
             let is_wanted = task.desired_state() <= TaskState::Running;
             task.node_id == *node && is_wanted && !is_terminal(task.state())
         });
-        let task =
-            task.ok_or_else(|| Status::permission_denied("the task is not assigned to this node, or has been stopped"))?;
+        let task = task.ok_or_else(|| {
+            Status::permission_denied("the task is not assigned to this node, or has been stopped")
+        })?;
         let (task, kind, id) = (Arc::clone(task), request.kind(), request.id);
         let size = state.file(kind, &id).map_or(0, |spec| spec.data.len());
         let is_costly = size > SMALL_FILE_MAX || has_templates(&state, &task);

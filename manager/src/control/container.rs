@@ -103,7 +103,10 @@ mod tests {
         }
     }
 
-    async fn made(fixture: &Fixture, container: ClusterContainer) -> Result<ClusterContainer, Status> {
+    async fn made(
+        fixture: &Fixture,
+        container: ClusterContainer,
+    ) -> Result<ClusterContainer, Status> {
         let container = Some(container);
         let request = CreateClusterContainerRequest { container };
         fixture.control.create_cluster_container(request).await

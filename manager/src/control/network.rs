@@ -408,7 +408,11 @@ mod tests {
         let before = fixture.objects();
         let status = make(fixture, spec).await.unwrap_err();
         assert_eq!((status.code(), status.message()), (code, message));
-        assert_eq!(fixture.objects(), before, "a rejected request changed the state");
+        assert_eq!(
+            fixture.objects(),
+            before,
+            "a rejected request changed the state"
+        );
     }
 
     #[tokio::test]
@@ -487,7 +491,9 @@ mod tests {
     #[tokio::test]
     async fn the_detail_names_services_tasks_and_peers() {
         let fixture = Fixture::new();
-        let network = make(&fixture, spec("net", &["10.50.1.0/24"])).await.unwrap();
+        let network = make(&fixture, spec("net", &["10.50.1.0/24"]))
+            .await
+            .unwrap();
         fixture.write([
             create(testing::node("w1", "10.9.0.2")),
             create(testing::service("s1", "web", &[&network.id])),
@@ -538,7 +544,12 @@ mod tests {
             make(&fixture, spec(name, &[])).await.unwrap();
         }
         let list = async |request| -> Vec<String> {
-            let networks = fixture.control.list_networks(request).await.unwrap().networks;
+            let networks = fixture
+                .control
+                .list_networks(request)
+                .await
+                .unwrap()
+                .networks;
             networks.iter().map(|n| n.name().to_owned()).collect()
         };
         assert_eq!(

@@ -69,7 +69,11 @@ impl Control {
         if desired_role(old.spec.as_ref()) == NodeRole::Manager
             && spec.desired_role() == NodeRole::Worker
         {
-            let members = self.consensus.members_heard().await.map_err(error::read)?;
+            let members = self
+                .consensus
+                .members_from_leader()
+                .await
+                .map_err(error::read)?;
             may_demote(&state, &members, &id).map_err(Status::failed_precondition)?;
             // Two concurrent demotions could each pass the check and together remove the last
             // manager. Both write the cluster object, so apply rejects the second.
@@ -119,7 +123,11 @@ impl Control {
 
     /// Hashes the leader and reachability data that [`Self::observe`] uses.
     pub(super) async fn members_mark(&self) -> Result<u64, Status> {
-        let members = self.consensus.members_heard().await.map_err(error::read)?;
+        let members = self
+            .consensus
+            .members_from_leader()
+            .await
+            .map_err(error::read)?;
         let leader = self.consensus.leadership().borrow().leader.clone();
         let mut hasher = DefaultHasher::new();
         leader.map(|leader| leader.raft_id).hash(&mut hasher);
@@ -136,7 +144,11 @@ impl Control {
         if nodes.iter().all(|node| node.manager_status.is_none()) {
             return Ok(());
         }
-        let members = self.consensus.members_heard().await.map_err(error::read)?;
+        let members = self
+            .consensus
+            .members_from_leader()
+            .await
+            .map_err(error::read)?;
         let leader = self.consensus.leadership().borrow().leader.clone();
         let leader = leader.map(|leader| leader.raft_id);
         for status in nodes.iter_mut().filter_map(|n| n.manager_status.as_mut()) {
@@ -162,7 +174,10 @@ fn append_problems(node: &mut Node) {
         return;
     };
     let parts = std::iter::once(&status.message).chain(&described.problems);
-    let parts: Vec<&str> = parts.map(String::as_str).filter(|t| !t.is_empty()).collect();
+    let parts: Vec<&str> = parts
+        .map(String::as_str)
+        .filter(|t| !t.is_empty())
+        .collect();
     status.message = parts.join("; ");
 }
 
@@ -335,7 +350,11 @@ mod tests {
             .await
     }
 
-    async fn removal(fixture: &Fixture, id: &str, force: bool) -> Result<RemoveNodeResponse, Status> {
+    async fn removal(
+        fixture: &Fixture,
+        id: &str,
+        force: bool,
+    ) -> Result<RemoveNodeResponse, Status> {
         fixture
             .control
             .remove_node(RemoveNodeRequest {

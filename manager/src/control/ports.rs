@@ -120,7 +120,10 @@ pub(super) fn unreachable_port_warnings(state: &State, spec: &ServiceSpec) -> Ve
             }
         };
         let number = port.published_port;
-        Some(format!("port {number} is not open on any node yet: {}", reason?))
+        Some(format!(
+            "port {number} is not open on any node yet: {}",
+            reason?
+        ))
     });
     closed.collect()
 }
@@ -226,7 +229,9 @@ mod tests {
     #[tokio::test]
     async fn a_port_conflict_names_the_other_service() {
         let fixture = Fixture::new();
-        let web = fixture.create_service(published("web", &[(8080, "")])).await;
+        let web = fixture
+            .create_service(published("web", &[(8080, "")]))
+            .await;
         let web = web.unwrap();
         let before = fixture.objects();
         let refused = fixture
@@ -279,7 +284,9 @@ mod tests {
             address: String::new(),
         }];
         fixture.write([create(host)]);
-        let refused = fixture.create_service(published("web", &[(8080, "")])).await;
+        let refused = fixture
+            .create_service(published("web", &[(8080, "")]))
+            .await;
         assert_eq!(
             refused.unwrap_err().message(),
             "port 8080/tcp is in use on node n1 by nginx (812): stop it there, or publish another port"
@@ -297,7 +304,8 @@ mod tests {
         host.description.as_mut().unwrap().routes = vec!["198.51.100.0/24".to_owned()];
         fixture.write([create(host)]);
         let state = fixture.consensus.store().state();
-        let warnings = |address| unreachable_port_warnings(&state, &published("web", &[(80, address)]));
+        let warnings =
+            |address| unreachable_port_warnings(&state, &published("web", &[(80, address)]));
         for known in ["", "127.0.0.1", "192.0.2.1", "198.51.100.7"] {
             assert_eq!(warnings(known), Vec::<String>::new());
         }

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::TryStreamExt as _;
-use swarm_identity::Person;
-use swarm_identity::person::Need;
+use swarm_identity::Principal;
+use swarm_identity::principal::Permission;
 use swarm_proto::defaults::STACK_LABEL;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -73,7 +73,7 @@ pub(super) fn seen(state: Arc<State>, rights: &Rights) -> Arc<State> {
 }
 
 /// Filters a watch stream to the objects within the user's limits.
-pub(super) fn watched(messages: MessageStream, principal: Arc<Person>) -> MessageStream {
+pub(super) fn watched(messages: MessageStream, principal: Arc<Principal>) -> MessageStream {
     Box::pin(messages.map_ok(move |mut message| {
         message.events.retain(|event| {
             event
@@ -86,12 +86,16 @@ pub(super) fn watched(messages: MessageStream, principal: Arc<Person>) -> Messag
 }
 
 /// Rejects a write if the user may not perform one of its actions.
-pub(super) fn check(state: &State, principal: &Person, actions: &[StoreAction]) -> Result<(), Status> {
-    if principal.has(Need::Admin) {
+pub(super) fn check(
+    state: &State,
+    principal: &Principal,
+    actions: &[StoreAction],
+) -> Result<(), Status> {
+    if principal.has(Permission::Admin) {
         return Ok(());
     }
     principal
-        .check(Need::Deploy, "a change")
+        .check(Permission::Deploy, "a change")
         .map_err(Status::permission_denied)?;
     let deployer = Deployer {
         state,
@@ -109,13 +113,13 @@ pub(super) fn check(state: &State, principal: &Person, actions: &[StoreAction]) 
                 why,
                 "change refused"
             );
-            Status::permission_denied(principal.refusal(&why))
+            Status::permission_denied(principal.denial_message(&why))
         })
 }
 
 /// Rejects a stack that has any object outside the user's limits. Even a dry run would reveal
 /// names, and confirm a guess at a secret.
-pub(super) fn check_stack(state: &State, principal: &Person, stack: &str) -> Result<(), Status> {
+pub(super) fn check_stack(state: &State, principal: &Principal, stack: &str) -> Result<(), Status> {
     use ObjectKind::{Config, Network, Secret, Service};
     let rights = &principal.rights;
     let is_another =
@@ -129,9 +133,9 @@ pub(super) fn check_stack(state: &State, principal: &Person, stack: &str) -> Res
         .is_some_and(|own| own != stack)
         || (rights.are_limited() && objects.any(|object| is_another((&object).into())))
     {
-        return Err(Status::permission_denied(principal.refusal(&format!(
-            "stack {stack} does not have the labels of your role"
-        ))));
+        return Err(Status::permission_denied(principal.denial_message(
+            &format!("stack {stack} does not have the labels of your role"),
+        )));
     }
     Ok(())
 }

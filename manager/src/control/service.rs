@@ -81,7 +81,10 @@ impl Control {
         let annotations = spec.annotations.get_or_insert_default();
         if annotations.name.is_empty() {
             // A name with an underscore would look like part of another team's stack.
-            let is_limited = self.principal.iter().any(|principal| principal.rights.are_limited());
+            let is_limited = self
+                .principal
+                .iter()
+                .any(|principal| principal.rights.are_limited());
             let separator = if is_limited { "-" } else { "_" };
             annotations.name = unused_name(&*self.state().await?, separator);
         }
@@ -323,7 +326,7 @@ fn listed(service: &Service, request: &ListServicesRequest) -> bool {
 
 /// Counts the running and desired tasks, and for a job the completed tasks of its current run.
 fn status(state: &State, service: &Arc<Service>) -> ServiceStatus {
-    let run = service.present_run().map_or(0, |run| run.number);
+    let run = service.current_run().map_or(0, |run| run.number);
     let (mut running, mut desired, mut completed) = (0, 0, 0);
     let mut nodes = HashSet::new();
     // The job's total may have been lowered since the run began.

@@ -21,7 +21,7 @@ use swarm_proto::v1::{
 use swarm_store::State;
 use tonic::{Code, Status, Streaming};
 
-use self::plan::{Plan, DesiredStack};
+use self::plan::{DesiredStack, Plan};
 use super::references::Budget;
 use super::{Control, create, remove};
 use crate::clock::since_epoch;
@@ -381,7 +381,11 @@ mod tests {
         let before = fixture.objects().len();
         let missing = vec![head(false), Part::Service(service("shop_web", "nginx:1"))];
         assert!(deploy(&fixture, missing).await.is_err());
-        assert_eq!(fixture.objects().len(), before, "a rejected deployment changes nothing");
+        assert_eq!(
+            fixture.objects().len(),
+            before,
+            "a rejected deployment changes nothing"
+        );
     }
 
     #[tokio::test]
@@ -412,10 +416,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_admins_undo_restores_a_deployers_volume_claims() {
-        use swarm_identity::Person;
+        use swarm_identity::Principal;
         use swarm_proto::v1::{Mount, MountType, PersonRole};
         let mut fixture = Fixture::new();
-        let mut dan = Person::admin("dan");
+        let mut dan = Principal::admin("dan");
         dan.rights.set_role(PersonRole::Deploy);
         let mut web = service_spec("shop_web");
         let container = web.task.as_mut().unwrap().container.as_mut().unwrap();
@@ -429,7 +433,7 @@ mod tests {
         deploy(&fixture, vec![head(true), Part::Service(web)])
             .await
             .unwrap();
-        fixture.control.principal = Some(Arc::new(Person::admin("root")));
+        fixture.control.principal = Some(Arc::new(Principal::admin("root")));
         let without_mount = vec![head(true), Part::Service(service_spec("shop_web"))];
         for parts in [without_mount, vec![head(true)]] {
             deploy(&fixture, parts).await.unwrap();

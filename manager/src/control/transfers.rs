@@ -136,7 +136,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn large_responses_share_the_slots_and_a_stalled_node_blocks_only_itself() {
-        let (transfers, start) = (Transfers::new(Threads::Callers), Instant::now());
+        let (transfers, start) = (Transfers::new(Threads::CallerRuntime), Instant::now());
         let mut unread = Vec::new();
         for node in 0..SLOTS {
             unread.push(large(&transfers, &format!("n{node}")).await.unwrap());
@@ -156,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn files_are_prepared_off_the_async_workers() {
-        let transfers = Transfers::new(Threads::Own);
+        let transfers = Transfers::new(Threads::Dedicated);
         let transfer = transfers.begin(&NodeId::from("n1")).await.unwrap();
         let worker = std::thread::current().id();
         let work = move || {

@@ -14,7 +14,7 @@ mod text;
 
 pub use file::file;
 pub use network::{network_spec, pools, rule};
-pub use service::{attachment, service_spec, ignored_options};
+pub use service::{attachment, ignored_options, service_spec};
 
 use std::time::Duration;
 

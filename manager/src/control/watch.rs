@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use swarm_identity::PeerIdentity;
 use swarm_identity::admission::{Quota, QuotaPermit};
-use swarm_identity::person::Need;
+use swarm_identity::principal::Permission;
 use swarm_proto::KINDS;
 use swarm_proto::v1::{
     NodeRole, Object, ObjectKind, WatchAction, WatchEvent, WatchMessage, WatchRequest,
@@ -46,7 +46,7 @@ pub(super) fn for_manager(
     peer: PeerIdentity,
 ) -> MessageStream {
     Box::pin(messages.map(move |message| {
-        let standing = (store.state()).standing(&peer.node_id, peer.role, peer.as_of);
+        let standing = (store.state()).effective_role(&peer.node_id, peer.role, peer.as_of);
         if standing == Some(NodeRole::Manager) {
             return message;
         }
@@ -58,7 +58,10 @@ pub(super) fn for_manager(
 impl Control {
     pub(super) async fn watch(&self, request: WatchRequest) -> Result<MessageStream, Status> {
         let filter = Filter::new(&request)?;
-        let user = self.principal.as_ref().filter(|user| !user.has(Need::Admin));
+        let user = self
+            .principal
+            .as_ref()
+            .filter(|user| !user.has(Permission::Admin));
         let share = user.map(|user| self.user_watches.acquire(&user.author.name));
         let share = share.transpose().map_err(|exceeded| {
             Status::resource_exhausted(format!(
@@ -66,7 +69,9 @@ impl Control {
             ))
         })?;
         let permit = self.watches.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted("this manager has reached its limit of watches; try another manager")
+            Status::resource_exhausted(
+                "this manager has reached its limit of watches; try another manager",
+            )
         })?;
         // The snapshot has everything that was committed before the call.
         let read = self.state().await?;
@@ -402,7 +407,11 @@ mod tests {
             container.args = vec!["x".repeat(100 << 10)];
             fixture.create_service(spec).await.unwrap();
         }
-        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture
+            .control
+            .watch(WatchRequest::default())
+            .await
+            .unwrap();
         let pieces = snapshot(&mut stream).await;
         assert!(pieces.len() > 5);
         assert!(pieces.iter().all(|piece| piece.encoded_len() <= CHUNK + 64));
@@ -444,7 +453,11 @@ mod tests {
             password: "hunter2".to_owned(),
             ..Default::default()
         });
-        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture
+            .control
+            .watch(WatchRequest::default())
+            .await
+            .unwrap();
         let mut messages = snapshot(&mut stream).await;
         let web = fixture.create_service(spec.clone()).await.unwrap();
         let mut made = task("t1", &web.id, &[]);
@@ -455,7 +468,14 @@ mod tests {
             messages.push(next(&mut stream).await);
         }
         messages.extend(
-            snapshot(&mut fixture.control.watch(WatchRequest::default()).await.unwrap()).await,
+            snapshot(
+                &mut fixture
+                    .control
+                    .watch(WatchRequest::default())
+                    .await
+                    .unwrap(),
+            )
+            .await,
         );
         let text = format!("{messages:?}");
         assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"));
@@ -480,7 +500,11 @@ mod tests {
     #[tokio::test]
     async fn a_watch_that_missed_changes_is_aborted() {
         let fixture = Fixture::new();
-        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture
+            .control
+            .watch(WatchRequest::default())
+            .await
+            .unwrap();
         snapshot(&mut stream).await;
         let state = fixture.consensus.store().state();
         // Simulate the installation of a snapshot from the leader.
@@ -502,7 +526,11 @@ mod tests {
             ..node("m2", "10.0.0.2")
         };
         fixture.write([create(with_role(NodeRole::Manager))]);
-        let messages = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let messages = fixture
+            .control
+            .watch(WatchRequest::default())
+            .await
+            .unwrap();
         let store = fixture.consensus.store().clone();
         let peer = PeerIdentity {
             node_id: "m2".into(),
@@ -524,7 +552,11 @@ mod tests {
     #[tokio::test]
     async fn watches_end_when_the_manager_stops_and_are_bounded() {
         let fixture = Fixture::new();
-        let mut stream = fixture.control.watch(WatchRequest::default()).await.unwrap();
+        let mut stream = fixture
+            .control
+            .watch(WatchRequest::default())
+            .await
+            .unwrap();
         snapshot(&mut stream).await;
         let others: Vec<_> = futures::future::join_all(
             (1..super::super::WATCHES_MAX).map(|_| fixture.control.watch(WatchRequest::default())),
@@ -543,7 +575,7 @@ mod tests {
         use swarm_proto::v1::{PersonRole, control_server};
         let fixture = Fixture::new();
         let watch = async |name: &str, role: PersonRole| {
-            let mut user = swarm_identity::Person::admin(name);
+            let mut user = swarm_identity::Principal::admin(name);
             user.rights.set_role(role);
             let mut request = tonic::Request::new(WatchRequest::default());
             let info = swarm_identity::ConnectionInfo::local(Arc::new(user));

@@ -19,7 +19,7 @@ mod injected_bug;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{AssignmentChange, ManagerPeer, Node, SessionInfo};
 use swarm_proto::{NetworkId, NodeId, SessionId, defaults};
 use swarm_store::{Change, Consensus, Event, State, Store, Watch, WatchError};
@@ -28,8 +28,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::queue::{NextPass, Queued, UpdateQueue, ChangeKind};
-use self::window::{Window, Reservation};
+use self::queue::{ChangeKind, NextPass, Queued, UpdateQueue};
+use self::window::{Reservation, Window};
 use super::assignments::{CommonChanges, Delta, Journal, Missed, NodeAssignments, Tables};
 use super::liveness::LeaderContact;
 use crate::timing::CHANGES_PAUSE;
@@ -317,7 +317,7 @@ impl Registry {
                 let current = self.sessions.get(&node_id);
                 if current.is_some_and(|entry| entry.session_id == session_id) {
                     let lost = self.forget(&node_id);
-                    if Bug::SessionLostEndpoints.is_back() {
+                    if Bug::SessionLostEndpoints.enabled() {
                         self.delete_endpoints(&node_id, lost);
                     }
                 }
@@ -571,7 +571,7 @@ impl Registry {
             }
         }
         for node_id in &nodes {
-            if Bug::RemovedNodeServed.is_back() {
+            if Bug::RemovedNodeServed.enabled() {
                 continue;
             }
             if self.state.node(node_id).is_none() {

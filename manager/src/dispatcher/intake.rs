@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use swarm_proto::NodeId;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::{StoreAction, Transaction};
 use swarm_store::{Consensus, ProposeError};
 use tokio::sync::mpsc;
@@ -106,7 +106,7 @@ impl IntakeLoop {
                 acks.extend(report.ack);
                 next = reports.try_recv().ok();
             }
-            if Bug::StatusAckedEarly.is_back() {
+            if Bug::StatusAckedEarly.enabled() {
                 for (queue, sequence) in acks.drain(..) {
                     let _ = queue.try_send(Update::StatusAck(sequence));
                 }

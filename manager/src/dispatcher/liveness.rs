@@ -32,14 +32,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-pub use self::leader_contact::LeaderContact;
 use self::leader_contact::ContactTracker;
+pub use self::leader_contact::LeaderContact;
 use self::time::now;
 pub use self::time::{grace, heartbeat_period};
-pub use self::tracker::{Verdict, Tracker};
+pub use self::tracker::{Tracker, Verdict};
 use super::PAUSE_FACTOR;
 use crate::leader::{ACTIONS_MAX, Feed, LeaderLoop, LoopContext, sleep_until};
-use crate::timing::{DEMOTION_DELAY, BATCH_DELAY};
+use crate::timing::{BATCH_DELAY, DEMOTION_DELAY};
 
 /// Creates a lazy connection to the manager at host:port.
 pub type Connect = Arc<dyn Fn(&str) -> Result<Channel, String> + Send + Sync>;
@@ -275,7 +275,8 @@ impl Liveness {
             match sent {
                 Ok(_) => refused_since = None,
                 Err(ReportError::Demoted(reason))
-                    if refused_since.get_or_insert_with(Instant::now).elapsed() < DEMOTION_DELAY =>
+                    if refused_since.get_or_insert_with(Instant::now).elapsed()
+                        < DEMOTION_DELAY =>
                 {
                     tracing::debug!(reason, "the leader rejected the liveness report");
                     self.requeue(reported);
@@ -301,8 +302,9 @@ impl Liveness {
     /// Records that a leader accepted a report. `by_itself` means that this manager is the leader.
     fn accepted(&self, by_itself: bool) {
         self.shared.contact.lock().accepted(now(), by_itself);
-        let changed =
-            |before: &mut LeaderContact| std::mem::replace(before, LeaderContact::Connected) != LeaderContact::Connected;
+        let changed = |before: &mut LeaderContact| {
+            std::mem::replace(before, LeaderContact::Connected) != LeaderContact::Connected
+        };
         if self.shared.leader_contact.send_if_modified(changed) {
             tracing::info!("contact with the leader is restored");
         }
@@ -312,7 +314,11 @@ impl Liveness {
     fn not_accepted(&self, leadership: &watch::Receiver<Leadership>, period: Duration) {
         let leader = leadership.borrow().leader.clone();
         let another = leader.is_some_and(|leader| leader.node_id != self.shared.node_id);
-        let leader_contact = self.shared.contact.lock().leader_contact(now(), period, another);
+        let leader_contact = self
+            .shared
+            .contact
+            .lock()
+            .leader_contact(now(), period, another);
         let worse = |before: &mut LeaderContact| {
             let worse = *before < leader_contact;
             *before = leader_contact.max(*before);
@@ -327,7 +333,9 @@ impl Liveness {
                     );
                 }
                 LeaderContact::Lost => {
-                    tracing::warn!("lost contact with the leader; redirecting all agents to other managers");
+                    tracing::warn!(
+                        "lost contact with the leader; redirecting all agents to other managers"
+                    );
                 }
             }
         }
@@ -345,7 +353,9 @@ impl Liveness {
         if now.is_leader {
             return match self.receive(report, &self.shared.node_id) {
                 true => Ok(true),
-                false => Err(ReportError::later("this manager is still starting as the leader")),
+                false => Err(ReportError::later(
+                    "this manager is still starting as the leader",
+                )),
             };
         }
         let leader = now
@@ -353,7 +363,9 @@ impl Liveness {
             .ok_or_else(|| ReportError::later("there is no leader"))?;
         let mut connected = match client.take() {
             Some((addr, connected)) if addr == leader.addr => connected,
-            _ => LivenessClient::new((self.shared.connect)(&leader.addr).map_err(ReportError::Later)?),
+            _ => LivenessClient::new(
+                (self.shared.connect)(&leader.addr).map_err(ReportError::Later)?,
+            ),
         };
         let timeout = period.mul_f64(REPORT_TIMEOUT);
         let call = tokio::time::timeout(timeout, connected.report(report));
@@ -373,7 +385,9 @@ impl Liveness {
     /// Requeues the departures of a failed report, unless their nodes have since returned.
     fn requeue(&self, mut reported: PendingReport) {
         let mut pending = self.shared.pending.lock();
-        reported.left.retain(|node| !pending.nodes.contains_key(node));
+        reported
+            .left
+            .retain(|node| !pending.nodes.contains_key(node));
         // Heartbeats are not requeued, because they may be stale by the next report.
         pending.left.append(&mut reported.left);
     }

@@ -286,8 +286,8 @@ impl relay_server::Relay for Relay {
             let own = known.is_some_and(|known| Some(&known.node_id) == node_id.as_ref());
             own.then(|| awaited.remove(&first.connection)).flatten()
         };
-        let awaited =
-            awaited.ok_or_else(|| Status::not_found("no request is waiting for this connection"))?;
+        let awaited = awaited
+            .ok_or_else(|| Status::not_found("no request is waiting for this connection"))?;
         if !first.refusal.is_empty() {
             let _ = awaited.opened.send(Err(Status::unavailable(first.refusal)));
             return Ok(Response::new(Box::pin(futures::stream::empty())));
@@ -318,7 +318,8 @@ impl relay_server::Relay for Relay {
         let mut inbound = request.into_inner();
         let node_id = NodeId::from(first(&mut inbound).await?.node_id);
         let session = self.session(&node_id).ok_or_else(no_session)?;
-        let opened = tokio::time::timeout(RELAY_MAX, self.open_via_session(&node_id, session)).await;
+        let opened =
+            tokio::time::timeout(RELAY_MAX, self.open_via_session(&node_id, session)).await;
         let mut node = opened.map_err(|_| Status::unavailable("the node does not answer"))??;
         let (mut caller, response) = self.tunnel(inbound);
         self.0.running.spawn(async move {
@@ -335,8 +336,11 @@ impl relay_server::Relay for Relay {
 /// Reads the first chunk of a call, which identifies the connection.
 async fn first(inbound: &mut Streaming<RelayChunk>) -> Result<RelayChunk, Status> {
     let first = tokio::time::timeout(RELAY_MAX, inbound.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first chunk"))??;
-    first.ok_or_else(|| Status::invalid_argument("the stream ended before the chunk that identifies the connection"))
+    let first =
+        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first chunk"))??;
+    first.ok_or_else(|| {
+        Status::invalid_argument("the stream ended before the chunk that identifies the connection")
+    })
 }
 
 fn no_session() -> Status {
@@ -344,7 +348,5 @@ fn no_session() -> Status {
 }
 
 fn not_connected(name: &str) -> Status {
-    Status::unavailable(format!(
-        "node {name} is not connected to any manager"
-    ))
+    Status::unavailable(format!("node {name} is not connected to any manager"))
 }

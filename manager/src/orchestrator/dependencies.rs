@@ -57,7 +57,7 @@ pub(crate) fn missing(
 
 fn is_met(state: &State, other: &Service, dependency: &Dependency) -> bool {
     if dependency.condition() == DependencyCondition::Completed {
-        return match other.present_run() {
+        return match other.current_run() {
             Some(run) => run.state() == RunState::Complete,
             None => has_completed(state, other),
         };

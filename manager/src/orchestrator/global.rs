@@ -7,7 +7,7 @@ use swarm_proto::v1::{Node, NodeAvailability, NodeState, Service, Task, TaskStat
 
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
-use super::slot::{Pass, SlotKey, Slot};
+use super::slot::{Pass, Slot, SlotKey};
 use super::view::{availability, desire, is_wanted};
 use crate::scheduler::platform_fits;
 

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::timer::Timer;
+use swarm_proto::cron::CronSchedule;
 use swarm_proto::v1::service_mode::Mode;
 use swarm_proto::v1::{JobRun, Overlap, ReplicatedJob, RunState, Service, Task, TaskState, object};
 
 use super::CREATE_MAX;
 use super::enforcer::may_stay;
 use super::global::{fits, takes_new};
-use super::slot::{Pass, SlotKey, Slot};
+use super::slot::{Pass, Slot, SlotKey};
 use super::view::{created_at, desire, is_wanted, update};
 use crate::clock::{since_epoch, timestamp};
 
@@ -25,10 +25,10 @@ pub(crate) fn decide(pass: &mut Pass<'_>, mode: Mode) {
         return write(pass, begun);
     }
     // A scheduled job has no run until it is first due.
-    let Some(last) = pass.service.present_run().copied() else {
+    let Some(last) = pass.service.current_run().copied() else {
         return;
     };
-    let both = pass.service.runs_go_on_together();
+    let both = pass.service.runs_may_overlap();
     let mut runs = pass.service.runs.clone();
     let goes_on =
         |run: &JobRun| run.number == last.number || (both && run.state() == RunState::Running);
@@ -74,7 +74,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
     let service = pass.service;
     let schedule = service.spec.as_ref()?.schedule.as_ref()?;
     // A validated schedule always parses.
-    let timer = Timer::parse(schedule).ok()?;
+    let timer = CronSchedule::parse(schedule).ok()?;
     let known = service.runs.iter().map(|run| run.due_at.as_ref());
     let known = known.chain([service.revised_at.as_ref()]).flatten();
     let since = known.map(since_epoch).max().unwrap_or(pass.now);
@@ -90,7 +90,7 @@ fn begin_due(pass: &mut Pass<'_>) -> Option<Service> {
         Some(timestamp(due.unwrap_or(next))),
     );
     let goes_on = service
-        .present_run()
+        .current_run()
         .is_some_and(|run| run.state() == RunState::Running);
     let mut service = Service::clone(service);
     if goes_on && schedule.overlap() == Overlap::Skip {

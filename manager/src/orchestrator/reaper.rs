@@ -59,7 +59,7 @@ pub(crate) fn decide(
         }
         // Keep the completed tasks of an active run, or their work would be repeated.
         let counts = |service: &Arc<Service>| {
-            let last = service.present_run().map(|run| run.number);
+            let last = service.current_run().map(|run| run.number);
             let goes_on = |run: &JobRun| run.state() == RunState::Running;
             let mut runs = service.runs.iter().filter(|run| run.number == task.run);
             runs.any(|run| last == Some(run.number) || goes_on(run))
@@ -69,7 +69,11 @@ pub(crate) fn decide(
         }
         // Keep the task that locates a slot's volumes, even after a scale-down, so that scaling up
         // again finds the data.
-        if has_ended(task) && affinity.as_ref().is_some_and(|affinity| affinity.is_recorded_by(task)) {
+        if has_ended(task)
+            && affinity
+                .as_ref()
+                .is_some_and(|affinity| affinity.is_recorded_by(task))
+        {
             continue;
         }
         let node = state.node(&task.node_id);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use swarm_proto::v1::{Task, TaskState};
 use swarm_store::State;
 
-use super::slot::{Pass, SlotKey, Slot};
+use super::slot::{Pass, Slot, SlotKey};
 use super::view::{desire, give_up, is_good, is_live, on_lost_node};
 use super::{CREATE_MAX, Decision};
 

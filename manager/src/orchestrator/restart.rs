@@ -11,7 +11,7 @@ use swarm_proto::v1::{RestartCondition, RestartPolicy, Service, ServiceSpec, Tas
 
 use super::view::{created_at, ended_by_itself, ran_for, updated_at};
 use crate::clock::{CLOCK_SKEW_MAX, since_epoch, span};
-use crate::timing::{STABLE_AFTER, RESTART_MIN, RESTART_MIN_CAP};
+use crate::timing::{RESTART_MIN, RESTART_MIN_CAP, STABLE_AFTER};
 
 /// The restart decision for an ended task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

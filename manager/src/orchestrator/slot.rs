@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use swarm_proto::Shared;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::{RESTART_DELAYED, WAITS_FOR_SERVICE};
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::{
     CreateTasks, NewTask, PublishMode, Reason, RestartPolicy, Service, StoreAction, Task,
     TaskState, TaskStatus, UpdateOrder, store_action,
@@ -100,7 +100,7 @@ impl<'a> Pass<'a> {
             order: dirty::config(service).order(),
             policy: restart::policy(service),
             held: None,
-            run: service.present_run().map_or(0, |run| run.number),
+            run: service.current_run().map_or(0, |run| run.number),
             compared: dirty::SpecCache::default(),
             ids,
             new: Vec::new(),
@@ -140,7 +140,13 @@ impl<'a> Pass<'a> {
             if tasks.is_empty() {
                 return;
             }
-            let template = self.task(SlotKey::Number(0), String::new(), 0, None, TaskState::Running);
+            let template = self.task(
+                SlotKey::Number(0),
+                String::new(),
+                0,
+                None,
+                TaskState::Running,
+            );
             self.decision.push(vec![StoreAction {
                 action: Some(store_action::Action::CreateTasks(CreateTasks {
                     template: Some(template),
@@ -196,7 +202,7 @@ impl<'a> Pass<'a> {
         let (mut clean, mut dirty): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
         let mut stopped_now = Vec::new();
         for &task in tasks.iter().filter(|task| is_wanted(task)) {
-            if Bug::SlotTwice.is_back()
+            if Bug::SlotTwice.enabled()
                 && is_live(task)
                 && enforcer::must_leave(self.state, task, &self.constraints)
             {
@@ -305,7 +311,9 @@ impl<'a> Pass<'a> {
             && new.node_id.is_empty()
             && waits.is_some_and(|reason| !held.contains(&reason.code.as_str()));
         match self.order_for(old) {
-            UpdateOrder::StartFirst => is_good(new) || (has_no_place && self.conflicts_with_old_task()),
+            UpdateOrder::StartFirst => {
+                is_good(new) || (has_no_place && self.conflicts_with_old_task())
+            }
             UpdateOrder::StopFirst => {
                 new.desired_state() >= TaskState::Running
                     || new.state() >= TaskState::Ready

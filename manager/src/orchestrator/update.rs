@@ -59,7 +59,10 @@ pub(crate) fn decide<'a>(pass: &mut Pass<'a>, slots: &[Slot<'a>]) {
         .filter(|slot| slot.dirty.is_some() || is_finished_dirty(pass, slot))
         .filter(|slot| !pass.has_given_up(slot))
         .collect();
-    let done = needs.is_empty() && !slots.iter().any(|slot| has_old_and_new(slot) && !slot.moves);
+    let done = needs.is_empty()
+        && !slots
+            .iter()
+            .any(|slot| has_old_and_new(slot) && !slot.moves);
     let status = service
         .update_status
         .as_ref()
@@ -164,7 +167,11 @@ fn is_rolling_back(service: &Service) -> bool {
 ///
 /// # Errors
 /// Fails with the reason if that spec is no longer allowed or possible.
-fn roll_back(pass: &mut Pass<'_>, earlier: &ServiceRevision, message: String) -> Result<(), String> {
+fn roll_back(
+    pass: &mut Pass<'_>,
+    earlier: &ServiceRevision,
+    message: String,
+) -> Result<(), String> {
     let service = pass.service;
     let spec = earlier.spec.clone().map(|spec| ServiceSpec {
         mode: service.spec.as_ref().and_then(|spec| spec.mode),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::task_state::is_terminal;
 use swarm_proto::v1::{
     AssignTasks, Node, Object, Reason, StoreAction, Task, TaskAssignment, TaskState, TaskStatus,
@@ -16,9 +16,9 @@ use swarm_store::{Event, State};
 use super::explain::{self, Tally};
 use super::filter::{HashMap, HostPort, Needs, NodeInfo, host_ports, reserved};
 use super::generic::Given;
-use super::volume_affinity::VolumeAffinity;
 use super::load::{Load, Measured};
 use super::spread::{Candidate, SpreadTree};
+use super::volume_affinity::VolumeAffinity;
 use crate::clock::{since_epoch, timestamp};
 use crate::leader::ActionGroup;
 use crate::timing::FAILURE_WINDOW;
@@ -202,7 +202,7 @@ impl Scheduler {
         let Some(task) = new.or(old) else { return };
         // Most changes leave a task's resources as they are, including the echo of an assignment.
         let echo = new.is_some_and(|new| self.holds_the_same(new));
-        if echo && !(Bug::PlacedTwice.is_back() && new.is_some_and(|new| is_pending(new))) {
+        if echo && !(Bug::PlacedTwice.enabled() && new.is_some_and(|new| is_pending(new))) {
             return;
         }
         match self.tasks.remove(task.id.as_str()) {
@@ -214,7 +214,7 @@ impl Scheduler {
         if is_pending(task) {
             self.wait(task.clone());
         }
-        if Bug::PlacedTwice.is_back() && is_pending(task) {
+        if Bug::PlacedTwice.enabled() && is_pending(task) {
             return;
         }
         if task.node_id.is_empty() {
@@ -724,14 +724,14 @@ fn is_active(task: &Task) -> bool {
 
 /// Whether the task may run on any node, unlike a global service's task.
 fn is_free(task: &Task) -> bool {
-    if Bug::PlacedTwice.is_back() && task.slot != 0 {
+    if Bug::PlacedTwice.enabled() && task.slot != 0 {
         return true;
     }
     task.node_id.is_empty()
 }
 
 fn is_pending(task: &Task) -> bool {
-    if Bug::PlacedTwice.is_back() && observed(task) == TaskState::Assigned && is_active(task) {
+    if Bug::PlacedTwice.enabled() && observed(task) == TaskState::Assigned && is_active(task) {
         return true;
     }
     let placed_now = task.desired_state() > TaskState::Pending;

@@ -14,7 +14,9 @@ pub(crate) async fn run(context: LoopContext) {
     let mut budget = YieldBudget::default();
     loop {
         let groups = scheduler.decide(feed.state(), context.now());
-        budget.spent(groups.iter().flatten().map(weight).sum()).await;
+        budget
+            .spent(groups.iter().flatten().map(weight).sum())
+            .await;
         if !groups.is_empty() {
             let Proposed { refused, failed } = tokio::select! {
                 () = context.cancel.cancelled() => return,

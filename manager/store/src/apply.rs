@@ -4,7 +4,7 @@
 //! Each action is O(log n) in the size of the state, except that creating a network without a
 //! subnet may scan all networks and routes for a free one.
 
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Rejection, StoreAction, Transaction, store_action};
 
@@ -31,7 +31,7 @@ impl State {
         }
         let state = self.after_rejection(index, transaction);
         let mut draft = Draft::new(state, index, transaction.proposed_at);
-        if Bug::AllocatedInMemory.is_back() && transaction.term > self.term {
+        if Bug::AllocatedInMemory.enabled() && transaction.term > self.term {
             draft.state.ipam.release_all_addresses();
         }
         for (position, action) in transaction.actions.iter().enumerate() {

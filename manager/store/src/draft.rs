@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost_types::Timestamp;
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{Meta, Rejection, Version};
 
@@ -101,10 +101,14 @@ impl Draft {
 
     /// Returns an object after checking that its version is `seen`, if given. For an object already
     /// written in this transaction, the version from before the transaction is also accepted.
-    pub(crate) fn get_checked<K: Kind>(&self, id: &str, seen: Option<u64>) -> Result<Arc<K>, Rejection> {
+    pub(crate) fn get_checked<K: Kind>(
+        &self,
+        id: &str,
+        seen: Option<u64>,
+    ) -> Result<Arc<K>, Rejection> {
         let object = K::all(&self.state.objects).get(id).cloned();
         let object = object.ok_or_else(|| not_found(K::KIND.word(), id))?;
-        let Some(seen) = seen.filter(|_| !Bug::VersionUnchecked.is_back()) else {
+        let Some(seen) = seen.filter(|_| !Bug::VersionUnchecked.enabled()) else {
             return Ok(object);
         };
         let as_seen = || {

@@ -18,7 +18,12 @@ impl State {
     /// begin an epoch and issue its own certificate. Node IDs are never reused, so a node that is
     /// missing from a state at or after `as_of` was removed.
     #[must_use]
-    pub fn effective_role(&self, node_id: &str, certified: NodeRole, as_of: u64) -> Option<NodeRole> {
+    pub fn effective_role(
+        &self,
+        node_id: &str,
+        certified: NodeRole,
+        as_of: u64,
+    ) -> Option<NodeRole> {
         if self.cluster().is_none() {
             return Some(certified);
         }
@@ -85,7 +90,10 @@ mod tests {
         assert_eq!(demoted.effective_role("n1", MANAGER, old), Some(WORKER));
         let again = change(&demoted, MANAGER);
         assert_eq!(again.effective_role("n1", MANAGER, old), Some(WORKER));
-        assert_eq!(again.effective_role("n1", MANAGER, again.index()), Some(MANAGER));
+        assert_eq!(
+            again.effective_role("n1", MANAGER, again.index()),
+            Some(MANAGER)
+        );
         // A replica that has not applied the second promotion trusts only the newer certificate.
         assert_eq!(
             demoted.effective_role("n1", MANAGER, again.index()),
@@ -116,7 +124,10 @@ mod tests {
                 after.effective_role("n1", MANAGER, promoted.index()),
                 Some(MANAGER)
             );
-            assert_eq!(after.effective_role("n1", MANAGER, worker.index()), Some(WORKER));
+            assert_eq!(
+                after.effective_role("n1", MANAGER, worker.index()),
+                Some(WORKER)
+            );
         }
     }
 

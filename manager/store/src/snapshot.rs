@@ -348,7 +348,11 @@ impl Restorer {
     }
 
     /// Gives the task its service's shared spec and annotations, and indexes it under the service.
-    fn enter_service_group(&mut self, task: &mut Task, spec: SnapshotSpec) -> Result<(), DecodeError> {
+    fn enter_service_group(
+        &mut self,
+        task: &mut Task,
+        spec: SnapshotSpec,
+    ) -> Result<(), DecodeError> {
         if self
             .group
             .as_ref()
@@ -463,7 +467,9 @@ fn read_record(record: &[u8], format: u32) -> Result<Record, DecodeError> {
 fn split_record(bytes: &[u8]) -> Result<(&[u8], &[u8]), DecodeError> {
     let mut length = 0u64;
     for position in 0..5 {
-        let byte = *bytes.get(position).ok_or_else(|| damaged("it is cut off"))?;
+        let byte = *bytes
+            .get(position)
+            .ok_or_else(|| damaged("it is cut off"))?;
         length |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
             if length > RECORD_MAX {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use prost_types::Timestamp;
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{Author, Rejection, Transaction};
 use tokio::sync::watch;
 
@@ -193,7 +193,7 @@ impl Store {
     /// Fails if the changes after `index` are no longer retained.
     pub fn watch_from(&self, index: u64) -> Result<Watch, WatchError> {
         self.recent.lock().after(index)?;
-        let index = if Bug::WatchRepeats.is_back() {
+        let index = if Bug::WatchRepeats.enabled() {
             let forgotten = self.recent.lock().forgotten;
             index.saturating_sub(1).max(forgotten)
         } else {

@@ -549,7 +549,9 @@ impl File {
                 content[start..stop].copy_from_slice(&data[start - at..stop - at]);
             }
         }
-        let size = *sizes[floor..=end].choose(rng).expect("the range is not empty");
+        let size = *sizes[floor..=end]
+            .choose(rng)
+            .expect("the range is not empty");
         content.resize(size, 0);
         content
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use swarm_agent::assignments::held::Held;
+use swarm_agent::assignments::state::AssignmentState;
 use swarm_agent::assignments::store::{LocalState, LocalStore, StoredTask, TaskRecord, WriteBatch};
 use swarm_agent::network::NetworkView;
 use swarm_disk::{Disk as _, SystemDisk, Threads};
@@ -117,7 +117,7 @@ pub fn run() -> Result<()> {
         let config = lines.next_line().await?.context("no job on stdin")?;
         let config: ChildConfig = serde_json::from_str(&config)?;
         if config.unsynced {
-            swarm_disk::leave_out_syncs();
+            swarm_disk::disable_syncs();
         }
         match config.job {
             Job::Raft(job) => raft(job, lines).await,
@@ -320,10 +320,10 @@ fn task(number: u64) -> Arc<Task> {
 /// Number of tasks assigned at any time.
 const ASSIGNED: u64 = 3;
 
-fn held(number: u64) -> Held {
-    let mut held = Held {
+fn held(number: u64) -> AssignmentState {
+    let mut held = AssignmentState {
         revision: number,
-        ..Held::default()
+        ..AssignmentState::default()
     };
     if number == 0 {
         return held;
@@ -396,7 +396,7 @@ fn expected(number: u64) -> LocalState {
 }
 
 async fn agent(dir: PathBuf) -> Result<()> {
-    let (store, state) = match LocalStore::open(&SystemDisk, Threads::Own, &dir).await {
+    let (store, state) = match LocalStore::open(&SystemDisk, Threads::Dedicated, &dir).await {
         Ok(opened) => opened,
         Err(error) => {
             report(&format!("refused: {error}"));
@@ -408,7 +408,9 @@ async fn agent(dir: PathBuf) -> Result<()> {
         report(&format!("found {number}"));
     } else {
         let tasks: Vec<_> = state.tasks.keys().collect();
-        report(&format!("refused: partially applied commit {number}: {tasks:?}"));
+        report(&format!(
+            "refused: partially applied commit {number}: {tasks:?}"
+        ));
         return Ok(());
     }
     loop {
@@ -483,7 +485,9 @@ async fn database(dir: &Path) -> Result<()> {
     }
     let oldest = rounds.first().copied().unwrap_or(0);
     if rounds.last().is_some_and(|newest| *newest > oldest + 1) {
-        report(&format!("refused: keys are from non-adjacent rounds {rounds:?}"));
+        report(&format!(
+            "refused: keys are from non-adjacent rounds {rounds:?}"
+        ));
         return Ok(());
     }
     report(&format!("found {oldest}"));

@@ -21,7 +21,7 @@ use rand::{Rng as _, SeedableRng as _};
 use swarm_identity::{NewKey, PeerIdentity, RootCa};
 use swarm_proto::v1::NodeRole;
 
-use crate::member::{AGENT_PIPELINE, CLUSTER, Job, ChildConfig, Pems, RaftJob};
+use crate::member::{AGENT_PIPELINE, CLUSTER, ChildConfig, Job, Pems, RaftJob};
 use crate::mount::Mounted;
 
 /// Timeout for each wait. Only a failing run reaches it.
@@ -242,7 +242,10 @@ impl Host {
     }
 
     fn command(&mut self, command: &str) -> Result<()> {
-        let process = self.process.as_mut().context("the child process is not running")?;
+        let process = self
+            .process
+            .as_mut()
+            .context("the child process is not running")?;
         writeln!(process.commands, "{command}").context("a process has ended")
     }
 }
@@ -429,7 +432,10 @@ impl<'a> Harness<'a> {
         }
         let deadline = Instant::now() + TIMEOUT;
         while victims.iter().any(|victim| !self.hosts[*victim].ended) {
-            ensure!(self.receive(deadline)?, "the stdout of a killed process is still open");
+            ensure!(
+                self.receive(deadline)?,
+                "the stdout of a killed process is still open"
+            );
         }
         for victim in victims {
             let mount = self.hosts[*victim].mount.take().expect("mounted until now");
@@ -485,7 +491,9 @@ impl Series<'_> {
             }
             eprintln!("kept {}", dir.keep().display());
         }
-        result.with_context(|| format!("series {:#x}, after {} cuts", self.seed, harness.stats.cuts))?;
+        result.with_context(|| {
+            format!("series {:#x}, after {} cuts", self.seed, harness.stats.cuts)
+        })?;
         Ok(harness.stats)
     }
 
@@ -511,7 +519,9 @@ impl Series<'_> {
         self.form(harness)?;
         let mut next = 0;
         while harness.stats.cuts < self.cuts {
-            let workers = *WORKERS.choose(&mut harness.rng).expect("the list is not empty");
+            let workers = *WORKERS
+                .choose(&mut harness.rng)
+                .expect("the list is not empty");
             for number in 0..members {
                 harness.hosts[number].command(&format!("load {next} {workers}"))?;
                 // Leave a gap that no host can fill in one round.
@@ -619,7 +629,10 @@ impl Series<'_> {
             let newest = newest.context("there are members")?.clone();
             if states.iter().any(|state| state.0 != newest) {
                 // A new leader appended an entry; wait until all members have applied it.
-                ensure!(Instant::now() < deadline, "members did not converge on one index");
+                ensure!(
+                    Instant::now() < deadline,
+                    "members did not converge on one index"
+                );
                 index = newest;
                 continue;
             }

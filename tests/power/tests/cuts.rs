@@ -24,7 +24,10 @@ fn survives(kind: Kind, cuts: u32) {
         .unwrap_or_else(|error| panic!("{error:#}"));
     println!("{stats:?}");
     assert!(stats.cuts >= cuts && stats.acknowledged > 0, "{stats:?}");
-    assert!(stats.unsynced > 0, "no cut hit an unsynced write: {stats:?}");
+    assert!(
+        stats.unsynced > 0,
+        "no cut hit an unsynced write: {stats:?}"
+    );
 }
 
 fn is_detected(kind: Kind, control: Control) {

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use swarm_agent::assignments::held::Held;
+use swarm_agent::assignments::state::AssignmentState;
 use swarm_agent::assignments::store::{LocalState, LocalStore, TaskRecord, WriteBatch};
 use swarm_disk::{SystemDisk, Threads};
 use swarm_identity::{DataKey, Identity, KeyMaterial, NewKey, PeerIdentity, RootCa};
@@ -267,10 +267,10 @@ async fn a_corrupt_raft_directory_is_harmless_or_rejected_by_name() {
     assert!(of("db").1 > 0, "{seen:?}");
 }
 
-fn held(revision: u64, tasks: u64) -> Held {
-    let mut held = Held {
+fn held(revision: u64, tasks: u64) -> AssignmentState {
+    let mut held = AssignmentState {
         revision,
-        ..Held::default()
+        ..AssignmentState::default()
     };
     for number in 0..tasks {
         let task = Task {
@@ -286,7 +286,7 @@ fn held(revision: u64, tasks: u64) -> Held {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_corrupt_agent_store_is_harmless_or_rejected_by_name() {
     async fn open(dir: &Path) -> Result<(LocalStore, LocalState), String> {
-        let opened = LocalStore::open(&SystemDisk, Threads::Own, dir).await;
+        let opened = LocalStore::open(&SystemDisk, Threads::Dedicated, dir).await;
         opened.map_err(|error| error.to_string())
     }
     let seed: u64 = rand::random();

@@ -82,7 +82,10 @@ pub fn tree(facts: &mut Facts) {
             if path.starts_with("/.probe") {
                 continue;
             }
-            facts.add(format!("tree{}", path.display()), describe_file(&path, &mut links));
+            facts.add(
+                format!("tree{}", path.display()),
+                describe_file(&path, &mut links),
+            );
             if meta.is_dir() {
                 dirs.push(path);
             }

@@ -5,7 +5,7 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use crate::facts::{Facts, in_child, errno, outcome, returned};
+use crate::facts::{Facts, errno, in_child, outcome, returned};
 
 /// Records each mount's type, options and root within its file system.
 pub fn mounts(facts: &mut Facts) {

@@ -1,9 +1,9 @@
 //! `sim museum`: injects known bugs one at a time, to check that the simulation catches them.
 
-#[cfg(feature = "museum")]
-pub use enabled::{inject, run};
 #[cfg(not(feature = "museum"))]
 pub use disabled::{inject, run};
+#[cfg(feature = "museum")]
+pub use enabled::{inject, run};
 
 #[cfg(feature = "museum")]
 mod enabled {
@@ -12,8 +12,8 @@ mod enabled {
     use std::sync::Mutex;
     use std::time::Instant;
 
-    use swarm_proto::museum::ALL;
-    pub use swarm_proto::museum::put_back_named as inject;
+    use swarm_proto::bug_injection::ALL;
+    pub use swarm_proto::bug_injection::enable_by_name as inject;
 
     use crate::{Args, runner};
 

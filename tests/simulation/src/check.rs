@@ -303,7 +303,9 @@ pub fn watched(from: u64, index: u64, events: &[(i32, Object)]) -> Option<Result
             return Some(Err(format!("a watch skipped entry {skipped}")));
         }
         if index <= from {
-            return Some(Err(format!("a watch at index {from} received old entry {index}")));
+            return Some(Err(format!(
+                "a watch at index {from} received old entry {index}"
+            )));
         }
         let received = events
             .iter()

@@ -12,8 +12,8 @@ use std::task::{Context, Poll};
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::rng::Rng;
 use crate::libc_seam;
+use crate::rng::Rng;
 use crate::world::{self, Event, HostId, HostState, MICRO, MILLI};
 
 /// Initial wall clock time, 2026-01-01, in nanoseconds since the Unix epoch.
@@ -108,7 +108,10 @@ impl Sim {
 
     /// Starts a process on the host.
     pub fn boot(&mut self, host: HostId, main: impl Future<Output = ()> + Send + 'static) {
-        assert!(self.hosts[host].runtime.is_none(), "the host is already running");
+        assert!(
+            self.hosts[host].runtime.is_none(),
+            "the host is already running"
+        );
         world::with(|world| {
             let state = &mut world.hosts[host];
             state.boot += 1;

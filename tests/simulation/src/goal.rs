@@ -44,7 +44,10 @@ pub fn missing(state: &State, machines: &[Arc<Machine>]) -> Option<String> {
         }
     }
     if let Some(task) = live(state.tasks()).find(|task| state.service(&task.service_id).is_none()) {
-        return Some(format!("task {} of a removed service is still live", task.id));
+        return Some(format!(
+            "task {} of a removed service is still live",
+            task.id
+        ));
     }
     None
 }
@@ -135,7 +138,9 @@ fn job_missing(
     });
     let done: BTreeSet<String> = done.collect();
     let place = places.find(|place| !done.contains(place))?;
-    Some(format!("no task of job {name} completed for slot or node {place}"))
+    Some(format!(
+        "no task of job {name} completed for slot or node {place}"
+    ))
 }
 
 /// Evaluates the only kind of constraint that the workload uses: `node.hostname != NAME`.
@@ -188,7 +193,8 @@ fn file_missing(state: &State, task: &Task, held: &[ContainerFile]) -> Option<St
 
 fn node_missing(state: &State, machine: &Machine) -> Option<String> {
     let host = machine.host;
-    let id = machine::node(host)?.with_membership(|member| member.identity.node_id().to_string())?;
+    let id =
+        machine::node(host)?.with_membership(|member| member.identity.node_id().to_string())?;
     let Some(node) = state.node(&id) else {
         return Some(format!("the state has no node for h{host}"));
     };
@@ -218,7 +224,8 @@ fn node_missing(state: &State, machine: &Machine) -> Option<String> {
             (task.state(), error)
         });
         let state: Vec<_> = state.collect();
-        let views = machine::node(host)?.with_membership(|member| format!("{:?}", member.agent.tasks()));
+        let views =
+            machine::node(host)?.with_membership(|member| format!("{:?}", member.agent.tasks()));
         let session = machine::node(host)?
             .with_membership(|member| format!("{:?}", member.agent.session().borrow().last_error));
         return Some(format!(

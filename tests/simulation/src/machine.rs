@@ -26,9 +26,9 @@ use swarm_raft::{RaftTiming, Repeats};
 use tokio::sync::mpsc;
 
 use crate::check;
-use crate::rng::Rng;
 use crate::fakes::SimRuntime;
 use crate::net::ip_of;
+use crate::rng::Rng;
 use crate::seams::{DiskFaults, SimNet};
 use crate::world::{self, HostId, SECOND};
 
@@ -198,7 +198,7 @@ impl Machine {
             host: Arc::new(SimHost(self.host)),
             net: SimNet::shared(),
             disk: Arc::new(self.disk.clone()),
-            threads: Threads::Callers,
+            threads: Threads::CallerRuntime,
             tune: self.tune(),
             journal_max: 0,
             runtime: SimRuntime::shared(self.seed, self.host, Arc::clone(&self.runtime)),

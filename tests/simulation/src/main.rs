@@ -1,16 +1,16 @@
 //! `sim`: the deterministic simulation. See `docs/simulation.md`.
 
+mod bug_injection;
 mod check;
-mod rng;
 mod engine;
 mod fakes;
 mod goal;
 mod libc_seam;
 mod log;
 mod machine;
-mod bug_injection;
 mod net;
 mod plan;
+mod rng;
 mod runner;
 mod seams;
 mod workload;
@@ -165,7 +165,10 @@ fn one(args: &Args, seed: u64) -> ExitCode {
         });
         running.map(std::thread::ScopedJoinHandle::join)
     });
-    eprintln!("sim: the simulation thread failed; spawn error: {:?}", failed.is_err());
+    eprintln!(
+        "sim: the simulation thread failed; spawn error: {:?}",
+        failed.is_err()
+    );
     ExitCode::FAILURE
 }
 

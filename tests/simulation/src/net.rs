@@ -559,7 +559,11 @@ impl AsyncRead for SimStream {
                     // The window is far from full, so the timing of the update is irrelevant.
                     pipe.outstanding = pipe.outstanding.saturating_sub(bytes);
                 } else {
-                    world.pass(reader, writer, NetEvent::WindowUpdate { pipe: index, bytes });
+                    world.pass(
+                        reader,
+                        writer,
+                        NetEvent::WindowUpdate { pipe: index, bytes },
+                    );
                 }
                 return (Poll::Ready(Ok(())), None);
             }

@@ -8,9 +8,9 @@ use swarm_proto::v1::{NodeRole, NodeState};
 use swarm_store::{Consensus as _, State};
 
 use crate::check;
-use crate::rng::Rng;
 use crate::engine::Sim;
 use crate::machine::{self, EntryMode, Machine, REMOVED_AFTER, addr_of};
+use crate::rng::Rng;
 use crate::workload::{self, Client};
 use crate::world::{self, HostId, MICRO, MILLI, SECOND};
 
@@ -127,7 +127,12 @@ thread_local! {
 }
 
 fn with<T>(f: impl FnOnce(&mut Scenario) -> T) -> T {
-    SCENARIO.with(|scenario| f(scenario.borrow_mut().as_mut().expect("the scenario is initialized")))
+    SCENARIO.with(|scenario| {
+        f(scenario
+            .borrow_mut()
+            .as_mut()
+            .expect("the scenario is initialized"))
+    })
 }
 
 /// Returns whether fault injection has ended, so that clients should verify their writes.
@@ -330,7 +335,8 @@ fn may_lose(sim: &Sim, host: HostId) -> bool {
         return false;
     }
     let raft_id = |host: &HostId| {
-        machine::node(*host)?.with_membership(|member| member.with_manager(|manager| manager.raft().raft_id()))
+        machine::node(*host)?
+            .with_membership(|member| member.with_manager(|manager| manager.raft().raft_id()))
     };
     let serve: Option<BTreeSet<u64>> = managers.iter().map(|host| raft_id(host)?).collect();
     let voters = check::leader().and_then(machine::node).and_then(|node| {
@@ -466,7 +472,13 @@ fn inject_fault(sim: &mut Sim) {
         host = leader;
     }
     let machine = machine_of(host);
-    tracing::info!(?fault, host, other, length = length / MILLI, "injecting a fault");
+    tracing::info!(
+        ?fault,
+        host,
+        other,
+        length = length / MILLI,
+        "injecting a fault"
+    );
     match fault {
         Fault::Kill => stop(sim, host, false, length),
         Fault::PowerCut => stop(sim, host, true, length),
@@ -555,7 +567,8 @@ fn heal(sim: &mut Sim) {
         scenario.healing = true;
         scenario.heal_until = world::now() + HEAL_LIMIT;
     });
-    let (machines, clients) = with(|scenario| (scenario.machines.clone(), scenario.clients.clone()));
+    let (machines, clients) =
+        with(|scenario| (scenario.machines.clone(), scenario.clients.clone()));
     let all = machines.len() + clients.len();
     world::with(|world| {
         for one in 0..all {
@@ -627,7 +640,8 @@ fn hang(sim: &mut Sim) {
     let leader = check::leader().filter(|_| sim.rng.once_in(2));
     let host = leader.or_else(|| sim.rng.pick(&managers()).copied());
     let node = host.and_then(machine::node);
-    let id = node.and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
+    let id =
+        node.and_then(|node| node.with_membership(|member| member.identity.node_id().to_string()));
     if let (Some(host), Some(id)) = (host, id) {
         tracing::info!(host, "suspending a manager, with no other faults");
         check::may_be_down(&id);
@@ -722,7 +736,9 @@ fn not_converged(sim: &Sim) -> Option<String> {
     }
     for host in managers() {
         if !check::serving().contains(&host) {
-            return Some(format!("h{host} should be a manager, but its manager is not running"));
+            return Some(format!(
+                "h{host} should be a manager, but its manager is not running"
+            ));
         }
     }
     if check::leader().is_none() {
@@ -743,7 +759,10 @@ fn not_converged(sim: &Sim) -> Option<String> {
             return Some(format!("h{host} is at {}, not at {newest}", state.index()));
         }
         if !check::same_objects(state, &states[0].1) {
-            return Some(format!("h{host} has a different state from h{}", states[0].0));
+            return Some(format!(
+                "h{host} has a different state from h{}",
+                states[0].0
+            ));
         }
     }
     let state = &states.first()?.1;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use parking_lot::Mutex;
-use swarm_disk::memory::Weather;
+use swarm_disk::memory::FaultInjector;
 use swarm_identity::net::{Acceptor, BoxStream, Net};
 
-use crate::rng::Rng;
 use crate::net::{SimListener, SimStream};
+use crate::rng::Rng;
 use crate::world::{self, MICRO};
 
 /// The simulated network, as an implementation of [`Net`].
@@ -103,7 +103,7 @@ impl DiskFaults {
 }
 
 #[async_trait::async_trait]
-impl Weather for DiskFaults {
+impl FaultInjector for DiskFaults {
     async fn sync(&self, _: &Path) -> io::Result<()> {
         let mean = self.sync_mean.load(Relaxed);
         let takes = mean / 2 + self.rng.lock().around(mean / 2);

@@ -26,8 +26,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::check;
-use crate::rng::Rng;
 use crate::machine::addr_of;
+use crate::rng::Rng;
 use crate::seams::SimNet;
 use crate::world::{self, HostId, SECOND};
 
@@ -672,7 +672,9 @@ impl Client {
             .await;
         match outcome {
             Outcome::Done(_) if stale => {
-                check::report_violation(format!("{name}: an update based on a stale version was accepted"));
+                check::report_violation(format!(
+                    "{name}: an update based on a stale version was accepted"
+                ));
             }
             Outcome::Done(service) => self.learn(&name, mark, Some(service)),
             Outcome::Refused(_) => {
@@ -718,7 +720,9 @@ impl Client {
         match outcome {
             Outcome::Done(service) => {
                 if service.spec.as_ref().and_then(mark_of) != Some(mark) {
-                    check::report_violation(format!("{name} was rolled back to a spec other than {mark}"));
+                    check::report_violation(format!(
+                        "{name} was rolled back to a spec other than {mark}"
+                    ));
                 }
                 self.learn(&name, mark, Some(service));
             }
@@ -754,7 +758,9 @@ impl Client {
         let outcomes = [(one, self.classify(left)), (other, self.classify(right))];
         let taken = |(_, outcome): &&(u64, Outcome<Service>)| matches!(outcome, Outcome::Done(_));
         if outcomes.iter().filter(taken).count() > 1 {
-            check::report_violation(format!("{name}: two updates based on the same version were accepted"));
+            check::report_violation(format!(
+                "{name}: two updates based on the same version were accepted"
+            ));
         }
         for (mark, outcome) in outcomes {
             self.wrote(&outcome);

@@ -101,7 +101,14 @@ thread_local! {
 
 /// Calls `change` on the world. The closure must not run host code.
 pub fn with<T>(change: impl FnOnce(&mut World) -> T) -> T {
-    WORLD.with(|world| change(world.borrow_mut().as_mut().expect("the world is initialized")))
+    WORLD.with(|world| {
+        change(
+            world
+                .borrow_mut()
+                .as_mut()
+                .expect("the world is initialized"),
+        )
+    })
 }
 
 /// Returns whether the world is accessible, which it is not during process exit.

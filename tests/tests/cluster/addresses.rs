@@ -85,7 +85,7 @@ fn an_address_that_was_written_down_is_missed_aloud() -> Result<()> {
     cluster.kill("h2")?;
     readdress(&cluster, "h2", "172.30.99.22")?;
     cluster.start("h2")?;
-    let reason = "no longer the address 172.30.99.2";
+    let reason = "no longer has the node's address 172.30.99.2";
     wait_until(PATIENCE, "the manager has the reason", || {
         let node = cluster.swarm("h1", &["node", "inspect", "--pretty", "h2"])?;
         Ok(node.contains(reason).then_some(()))
@@ -128,7 +128,7 @@ fn workers_are_told_where_their_only_manager_is_now() -> Result<()> {
     wait_until(PATIENCE, "the worker says what it misses", || {
         let info = cluster.swarm("h2", &["info"])?;
         Ok(
-            (info.contains("no manager has a session") && info.contains("swarm join"))
+            (info.contains("not connected to any manager") && info.contains("swarm join"))
                 .then_some(()),
         )
     })?;
@@ -170,7 +170,7 @@ fn a_closed_firewall_is_named_with_its_port() -> Result<()> {
     ensure!(
         code == Some(1)
             && said.contains("172.30.99.1:2377")
-            && said.contains("firewall let this node in on TCP port 2377"),
+            && said.contains("firewall allow this node to connect to TCP port 2377"),
         "{said}"
     );
     cluster.host_sh("h1", open)?;

@@ -351,7 +351,7 @@ fn an_exec_ends_with_the_process_that_looks_after_it() -> Result<()> {
     let said = String::from_utf8_lossy(&ended.stderr);
     ensure!(ended.status.code() == Some(255), "{}: {said}", ended.status);
     ensure!(
-        said == "exec ended: the process that looks after it is gone\n",
+        said == "exec failed: the exec shim exited unexpectedly\n",
         "{said}"
     );
     wait_until(PATIENCE, "the process inside has ended", || {

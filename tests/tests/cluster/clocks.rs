@@ -48,7 +48,7 @@ fn clocks_that_jump_by_hours_hold_up_nothing_and_end_nothing() -> Result<()> {
     wait_until(PATIENCE, "h4 says that its clock is behind", || {
         Ok(cluster
             .log("h4")?
-            .contains("is not valid yet by this machine's clock")
+            .contains("accepting a peer certificate that is not valid yet")
             .then_some(()))
     })?;
     // A container fails while the leader's clock is ahead, which is right again before the next one is due.

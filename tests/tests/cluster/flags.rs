@@ -741,7 +741,7 @@ fn a_service_on_the_network_host_listens_on_its_nodes() -> Result<()> {
     ensure!(sandboxes.trim() == "0", "{sandboxes} networks were made");
     for (args, why) in [
         (&["--network-add", "other"][..], "network other not found"),
-        (&["--publish-add", "80:80"], "leave --publish out"),
+        (&["--publish-add", "80:80"], "remove --publish"),
     ] {
         let update = [&["swarm", "service", "update", "-d"], args, &["web"]].concat();
         let (code, said) = cluster.attempt("h1", &update)?;

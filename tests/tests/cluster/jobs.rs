@@ -162,7 +162,7 @@ fn a_job_on_every_node_also_runs_where_one_comes_later_and_a_failed_one_says_why
     ];
     let (code, said) = create(&cluster, "nightly", &args)?;
     ensure!(
-        code == Some(0) && said.contains("waits for its first run: 0 3 * * * (Europe/Berlin)"),
+        code == Some(0) && said.contains("waiting for the first run: 0 3 * * * (Europe/Berlin)"),
         "{said}"
     );
     Ok(())

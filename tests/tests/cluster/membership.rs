@@ -222,7 +222,7 @@ fn addresses_ports_and_pools_are_those_of_init() -> Result<()> {
                 "--data-path-addr",
                 "8.8.8.8",
             ],
-            "must be one of this machine's",
+            "must be a local address",
         ),
         (
             &[

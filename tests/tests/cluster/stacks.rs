@@ -97,7 +97,7 @@ fn a_stack_starts_in_its_order_and_is_changed_and_taken_back_as_a_whole() -> Res
     ensure!(env.contains("PAGES=10"), "{env}");
     let (_, history) = stack("history --format '{{.Deployment}} {{.Note}}' shop")?;
     ensure!(
-        history == "3 takes back 2\n2 taken back by 3\n1 \n",
+        history == "3 reverts 2\n2 reverted by 3\n1 \n",
         "{history:?}"
     );
 

@@ -153,7 +153,7 @@ fn an_expelled_manager_keeps_its_log_and_can_go_back_to_it() -> Result<()> {
     let name = sh(
         &cluster,
         "h2",
-        "swarm recover --dry-run | sed -n 's/^Kept log: //p'",
+        "swarm recover --dry-run | sed -n 's/^Retained log: //p'",
     )?;
     sh(
         &cluster,

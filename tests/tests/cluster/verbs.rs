@@ -161,7 +161,7 @@ fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> 
     let log = std::fs::read_to_string(swarm_tests::lab::host_dir("h1").join("swarmd.log"))?;
     ensure!(
         log.lines()
-            .any(|line| line.contains("swarmd ends") && line.contains("No space left")),
+            .any(|line| line.contains("swarmd is exiting") && line.contains("No space left")),
         "the log does not say why it has ended"
     );
     cluster.heal()?;

@@ -156,7 +156,7 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         "no free address on network tiny",
     )?;
     let text = explained(&cluster, "h1", &["network", "tiny"], "has no address left")?;
-    ensure!(text.contains("wait for one"), "{text}");
+    ensure!(text.contains("waiting for an address"), "{text}");
     // A program that ends again and again.
     create(
         "crash",
@@ -172,7 +172,7 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         &cluster,
         "h1",
         &["brief"],
-        "ended by itself, without an error",
+        "exited with code 0",
     )?;
     ensure!(text.contains("--mode replicated-job"), "{text}");
     // An update to what is not there. The tasks before run on.
@@ -185,7 +185,7 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         &cluster,
         "h1",
         &["kept"],
-        "update was stopped: No such image",
+        "update was paused: No such image",
     )?;
     ensure!(text.contains("swarm service rollback kept"), "{text}");
     // A health check that fails.
@@ -220,9 +220,9 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         &cluster,
         "h1",
         &["service", "front"],
-        "lost their quorum: 1 of 3 answer",
+        "lost their quorum: 1 of 3 reachable",
     )?;
-    ensure!(text.contains("silent: h2, h3"), "{text}");
+    ensure!(text.contains("unreachable: h2, h3"), "{text}");
     Ok(())
 }
 
@@ -253,13 +253,13 @@ fn what_would_happen_is_told_and_what_has_happened_is_remembered() -> Result<()>
     );
 
     let told = swarm(&["whatif", "--down", "h2"])?;
-    ensure!(told.contains("web: 3 of its tasks would run"), "{told}");
-    ensure!(told.contains("would go from h2 to"), "{told}");
+    ensure!(told.contains("web: 3 would be running"), "{told}");
+    ensure!(told.contains("would move from h2 to"), "{told}");
     let told = swarm(&["whatif", "--down", "h2,h3"])?;
     ensure!(told.contains("1 of 3 managers would be left"), "{told}");
     let told = swarm(&["whatif", "--scale", "web=5"])?;
     ensure!(
-        told.contains("5 of its tasks would run, 3 do now"),
+        told.contains("5 would be running (3 now)"),
         "{told}"
     );
     let tasks = cluster.tasks("h1", "web")?;
@@ -304,7 +304,7 @@ fn a_rollback_and_a_global_service_without_a_node_have_their_causes() -> Result<
     let cluster = Cluster::up(1, 1)?;
     let typed = |line: &str| cluster.host_sh("h1", line);
     typed("swarm service create -d --name each --mode global --constraint node.labels.x==y nginx")?;
-    let text = why_says(&cluster, "h1", &["each"], "no node fits")?;
+    let text = why_says(&cluster, "h1", &["each"], "no node is eligible")?;
     ensure!(text.contains("h1: node.labels.x==y"), "{text}");
 
     typed("swarm service create -q --name web --stop-signal KILL busybox sleep 1000")?;
@@ -316,7 +316,7 @@ fn a_rollback_and_a_global_service_without_a_node_have_their_causes() -> Result<
         "! swarm service update -q {update} --args 'sh -c \"exit 7\"' web"
     ))?;
     let text = typed("swarm why web")?;
-    ensure!(text.contains("taken back: exit code 7"), "{text}");
+    ensure!(text.contains("rolled back: exit code 7"), "{text}");
     // The first that is told of this name afterwards is that another task has got it.
     let then = typed(&format!(
         "swarm show -f '{{{{.ID}}}}' task web.1 --at {before}"

@@ -77,7 +77,12 @@ fn complete_set_removes_what_is_absent() {
 
 #[test]
 fn change_of_another_revision_is_refused() {
-    let held = apply(&AssignmentState::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
+    let held = apply(
+        &AssignmentState::default(),
+        &set(true, 0, 5, vec![]),
+        &node(),
+    )
+    .unwrap();
     assert_eq!(
         apply(&held, &set(false, 6, 7, vec![]), &node()),
         Err(SetError::Gap {
@@ -89,7 +94,12 @@ fn change_of_another_revision_is_refused() {
 
 #[test]
 fn set_of_a_lagging_manager_is_refused() {
-    let held = apply(&AssignmentState::default(), &set(true, 0, 5, vec![]), &node()).unwrap();
+    let held = apply(
+        &AssignmentState::default(),
+        &set(true, 0, 5, vec![]),
+        &node(),
+    )
+    .unwrap();
     assert_eq!(
         apply(&held, &set(true, 0, 4, vec![]), &node()),
         Err(SetError::Stale {
@@ -145,7 +155,11 @@ fn task_of_another_node_and_invalid_ids_are_refused() {
         ..Default::default()
     });
     for change in [foreign, task("../x", 512), network("")] {
-        let refused = apply(&AssignmentState::default(), &set(true, 0, 1, vec![change]), &node());
+        let refused = apply(
+            &AssignmentState::default(),
+            &set(true, 0, 1, vec![change]),
+            &node(),
+        );
         assert!(matches!(refused, Err(SetError::Invalid(_))));
     }
 }
@@ -205,7 +219,11 @@ fn shared_changes_come_first() {
     let set = set.unwrap().unwrap();
     assert_eq!(set.changes().unwrap(), [first, last.clone()]);
     let nonsense = Assembler::default().push(message(vec![0xff]));
-    let refused = apply(&AssignmentState::default(), &nonsense.unwrap().unwrap(), &node());
+    let refused = apply(
+        &AssignmentState::default(),
+        &nonsense.unwrap().unwrap(),
+        &node(),
+    );
     assert!(matches!(refused, Err(SetError::Invalid(_))));
 }
 

@@ -4,7 +4,7 @@ use swarm_disk::memory::MemoryDisk;
 use swarm_proto::v1::{ContainerSpec, TaskSpec};
 
 async fn open(dir: &Path) -> Result<(LocalStore, LocalState), LocalError> {
-    LocalStore::open(&SystemDisk, Threads::Own, dir).await
+    LocalStore::open(&SystemDisk, Threads::Dedicated, dir).await
 }
 
 async fn raw(dir: &Path) -> (Arc<dyn Database>, Box<dyn Tree>) {
@@ -116,7 +116,12 @@ async fn no_value_becomes_an_unsynced_blob() {
 async fn a_corrupt_store_is_refused_with_its_path() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(dir.path()).await.unwrap();
-    write(&store, &AssignmentState::default(), &held(1, &[task("a", 1)], 0)).await;
+    write(
+        &store,
+        &AssignmentState::default(),
+        &held(1, &[task("a", 1)], 0),
+    )
+    .await;
     drop(store);
     let (db, tree) = raw(dir.path()).await;
     tree.put(&part_key("t/a", 0), vec![FORMAT, 0, 1, 0xff, 0xff])
@@ -134,7 +139,7 @@ async fn a_failed_write_is_reported_and_blocks_later_writes() {
     #[derive(Default)]
     struct Full(std::sync::atomic::AtomicBool);
     #[async_trait::async_trait]
-    impl swarm_disk::memory::Weather for Full {
+    impl swarm_disk::memory::FaultInjector for Full {
         async fn sync(&self, _: &Path) -> std::io::Result<()> {
             Ok(())
         }
@@ -147,7 +152,7 @@ async fn a_failed_write_is_reported_and_blocks_later_writes() {
     }
     let full = Arc::new(Full::default());
     let disk = MemoryDisk::new(full.clone());
-    let (store, _) = LocalStore::open(&disk, Threads::Callers, Path::new("d"))
+    let (store, _) = LocalStore::open(&disk, Threads::CallerRuntime, Path::new("d"))
         .await
         .unwrap();
     let first = held(1, &[task("a", 1)], 0);
@@ -248,14 +253,14 @@ async fn a_store_of_a_newer_version_is_refused() {
 #[tokio::test]
 async fn on_one_thread_a_crash_loses_nothing_that_was_committed() {
     let (disk, dir) = (MemoryDisk::default(), Path::new("/node"));
-    let (store, _) = LocalStore::open(&disk, Threads::Callers, dir)
+    let (store, _) = LocalStore::open(&disk, Threads::CallerRuntime, dir)
         .await
         .unwrap();
     let first = held(3, &[task("a", 40_000), task("b", 10)], 50);
     write(&store, &AssignmentState::default(), &first).await;
     drop(store);
     disk.crash(&mut |_| 0);
-    let (_store, state) = LocalStore::open(&disk, Threads::Callers, dir)
+    let (_store, state) = LocalStore::open(&disk, Threads::CallerRuntime, dir)
         .await
         .unwrap();
     assert_eq!(state.held, first);

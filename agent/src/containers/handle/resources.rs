@@ -64,7 +64,8 @@ impl Containers {
     /// Fails if a container uses the volume.
     pub async fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
         let (shared, name) = (self.0.clone(), name.to_owned());
-        match uncancellable(async move { volume_removal::remove(&shared, &name, None).await }).await {
+        match uncancellable(async move { volume_removal::remove(&shared, &name, None).await }).await
+        {
             Err(error) if force && error.kind == ErrorKind::NotFound => Ok(()),
             removed => removed,
         }

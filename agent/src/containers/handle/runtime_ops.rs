@@ -8,14 +8,18 @@ use super::{Containers, Result};
 use crate::containers::steps::runtime_error;
 use crate::containers::{ContainerError, ContainerView, ExecView, NewExec};
 use crate::owner::Owner;
-use crate::runtime::people::Images;
-use crate::runtime::personal::{
+use crate::runtime::image_service::Images;
+use crate::runtime::standalone::{
     ByteStream, Change, ContainerStats, PathStat, ProcessTable, UnpackOptions,
 };
 use crate::runtime::{ExecSession, LogOptions, LogStream, RuntimeError};
 
 /// Converts a runtime error, replacing the container's ID with the reference that the client used.
-fn error_with_reference(view: &ContainerView, reference: &str, error: RuntimeError) -> ContainerError {
+fn error_with_reference(
+    view: &ContainerView,
+    reference: &str,
+    error: RuntimeError,
+) -> ContainerError {
     let ContainerError { kind, message } = runtime_error(error);
     let message = message.replace(&view.docker_id, reference);
     ContainerError { kind, message }

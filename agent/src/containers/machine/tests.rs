@@ -55,7 +55,10 @@ impl World {
         for action in self.machine.on(event) {
             match action {
                 Action::Respond(request_id, response) => {
-                    let waiting = self.responses.get_mut(&request_id).expect("the request exists");
+                    let waiting = self
+                        .responses
+                        .get_mut(&request_id)
+                        .expect("the request exists");
                     assert!(waiting.is_none(), "answered twice: {response:?}");
                     *waiting = Some(response);
                 }
@@ -147,7 +150,9 @@ impl World {
     }
 
     fn response(&self, request_id: RequestId) -> &Result<bool, ContainerError> {
-        self.responses[&request_id].as_ref().expect("it is answered")
+        self.responses[&request_id]
+            .as_ref()
+            .expect("it is answered")
     }
 
     fn started(container: Container) -> Self {

@@ -17,7 +17,8 @@ use crate::network::overlay::{Overlay, endpoint_addr, mac_of, mac_text};
 use crate::network::sandbox::LiveSandbox;
 use crate::network::{NetworkError, NetworkView, failed_to, lb};
 
-const REPAIRED_ADVICE: &str = "no action needed; if it happens again, find the program that changes it";
+const REPAIRED_ADVICE: &str =
+    "no action needed; if it happens again, find the program that changes it";
 const BROKEN_ADVICE: &str = "undo the change in the container, or replace the service's tasks: `swarm service update --force SERVICE`";
 /// Interface index of loopback.
 const LOOPBACK: u32 = 1;
@@ -26,7 +27,10 @@ const LOOPBACK: u32 = 1;
 pub fn all(inner: &Inner) -> Vec<Hop> {
     let mut found = Vec::new();
     let failed = |kind: HopKind, error: NetworkError| {
-        vec![kind.broken(error.to_string(), "see swarmd's log on this node for details")]
+        vec![kind.broken(
+            error.to_string(),
+            "see swarmd's log on this node for details",
+        )]
     };
     for (id, slot) in inner.all_networks() {
         if let (Some(overlay), Some(view)) = (slot.lock().as_mut(), inner.view(&id)) {
@@ -55,7 +59,7 @@ fn network(
     inner.sync_network(overlay, id)?;
     // Report only the first change: it usually causes the others.
     let first_change = changed.first().map(|first| {
-        HopKind::Forwarding.mended(
+        HopKind::Forwarding.repaired(
             format!("network {name}: {first}; swarmd repaired it"),
             REPAIRED_ADVICE,
         )
@@ -74,7 +78,7 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
     let failed = || failed_to(format!("read the network of {name}"));
     let mut report_repair = |kind: HopKind, what: &str| {
         found.push(
-            kind.mended(
+            kind.repaired(
                 format!(
                     "the nftables rules of {name} for {what} were changed; swarmd restored them"
                 ),
@@ -112,7 +116,12 @@ fn sandbox(inner: &Inner, live: &mut LiveSandbox) -> Result<Vec<Hop>, NetworkErr
                 own: live.plan.addrs(id),
                 subnets: &routed.subnets,
             };
-            found.extend(endpoint.first_fault().map_err(failed())?.map(|hop| hop.on(id)));
+            found.extend(
+                endpoint
+                    .first_fault()
+                    .map_err(failed())?
+                    .map(|hop| hop.on(id)),
+            );
         }
     }
     Ok(found)
@@ -139,7 +148,8 @@ impl EndpointAudit<'_> {
             link: link_name,
             ..
         } = self;
-        let broken = |kind: HopKind, text: String| Ok(Some(kind.broken(text, BROKEN_ADVICE).of(self.task)));
+        let broken =
+            |kind: HopKind, text: String| Ok(Some(kind.broken(text, BROKEN_ADVICE).of(self.task)));
         let link = match route.link(link_name)? {
             None => {
                 return broken(
@@ -156,9 +166,7 @@ impl EndpointAudit<'_> {
             Some(link) if link.mac != self.own.first().map(|addr| mac_of(addr.addr())) => {
                 return broken(
                     HopKind::Link,
-                    format!(
-                        "the MAC address of interface {link_name} of {name} was changed"
-                    ),
+                    format!("the MAC address of interface {link_name} of {name} was changed"),
                 );
             }
             Some(link) => link.index,
@@ -185,7 +193,9 @@ impl EndpointAudit<'_> {
                     view.short_name(victim)
                 );
                 return Ok(Some(
-                    HopKind::Address.broken(text, BROKEN_ADVICE).of(&victim.task_id),
+                    HopKind::Address
+                        .broken(text, BROKEN_ADVICE)
+                        .of(&victim.task_id),
                 ));
             }
         }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use swarm_proto::v1::{Hop, HopKind, HopState};
 
-use crate::timing::MENDED_TOLD;
+use crate::timing::REPAIR_REPORT_TIME;
 
 /// Maximum number of broken hops, and of repaired hops, that are reported.
 const REPORTED_MAX: usize = 32;
@@ -44,7 +44,7 @@ impl Findings {
         broken.truncate(REPORTED_MAX);
         replace(&mut self.broken, broken);
         self.repaired
-            .retain(|(at, hop)| at.elapsed() < MENDED_TOLD && !repaired.contains(hop));
+            .retain(|(at, hop)| at.elapsed() < REPAIR_REPORT_TIME && !repaired.contains(hop));
         for hop in repaired {
             tracing::warn!("{}", hop.text);
             self.repaired.push_back((Instant::now(), hop));

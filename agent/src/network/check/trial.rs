@@ -14,7 +14,7 @@ use crate::network::host::ping::{SMALL, ping};
 use crate::network::inner::Inner;
 use crate::network::lb::{Balance, DNS_ADDR};
 use crate::owner::Owner;
-use crate::timing::TRIAL_MAX;
+use crate::timing::TRIAL_TIMEOUT;
 
 /// Runs a test connection and returns the hops that only the client's node can check.
 pub fn run(inner: &Inner, trial: &Trial) -> CheckedPath {
@@ -41,7 +41,9 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         ))
     };
     let network = (&trial.network_id).into();
-    let view = inner.view(&network).ok_or_else(|| out_of_date("the network"))?;
+    let view = inner
+        .view(&network)
+        .ok_or_else(|| out_of_date("the network"))?;
     let row = view
         .endpoints
         .get(trial.to_task_id.as_str())
@@ -55,7 +57,9 @@ fn hops(inner: &Inner, trial: &Trial) -> io::Result<Vec<Hop>> {
         .unwrap_or_default();
     let (netns, balance, size) = {
         let slot = slot.lock();
-        let live = slot.as_ref().ok_or_else(|| out_of_date("the client task"))?;
+        let live = slot
+            .as_ref()
+            .ok_or_else(|| out_of_date("the client task"))?;
         let size = live.routed.get(&network).map_or(SMALL, |routed| {
             routed.mtu.min(routed.path_mtu.unwrap_or(u32::MAX))
         });
@@ -97,7 +101,7 @@ fn listed(addrs: &BTreeSet<IpAddr>) -> String {
 fn name(name: &str, expected: &BTreeSet<IpAddr>) -> Hop {
     match resolve(name) {
         Ok(found) if found.is_superset(expected) => {
-            HopKind::Name.well(format!("{name} resolves to {}", listed(&found)))
+            HopKind::Name.healthy(format!("{name} resolves to {}", listed(&found)))
         }
         Ok(found) => HopKind::Name.broken(
             format!(
@@ -123,10 +127,10 @@ fn resolve(name: &str) -> io::Result<BTreeSet<IpAddr>> {
         RecordType::ANY,
     ));
     let query = query.to_vec().map_err(io::Error::other)?;
-    let mut stream = TcpStream::connect_timeout(&(DNS_ADDR, 53).into(), TRIAL_MAX)?;
+    let mut stream = TcpStream::connect_timeout(&(DNS_ADDR, 53).into(), TRIAL_TIMEOUT)?;
     // Close with a reset, to leave no TIME_WAIT socket in the container.
     rustix::net::sockopt::set_socket_linger(&stream, Some(std::time::Duration::ZERO))?;
-    stream.set_read_timeout(Some(TRIAL_MAX))?;
+    stream.set_read_timeout(Some(TRIAL_TIMEOUT))?;
     stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat())?;
     let mut length = [0; 2];
     stream
@@ -147,7 +151,7 @@ fn balancer(balance: &Balance, vip: IpAddr, addrs: &BTreeSet<IpAddr>, target: &s
     let backends: BTreeSet<IpAddr> = balance.get(&vip)?.iter().copied().collect();
     let text = format!("{vip} balances to {}", listed(&backends));
     Some(match backends.is_disjoint(addrs) {
-        false => HopKind::Balancer.well(text),
+        false => HopKind::Balancer.healthy(text),
         true => HopKind::Balancer.broken(
             format!("{text}, not to {target}"),
             format!("`swarm why {target}`"),
@@ -163,7 +167,7 @@ fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
     const ROUNDS: usize = 5;
     let mut lost = 0;
     for round in 1..=ROUNDS {
-        let answers = ping(&[(addr, SMALL); AT_ONCE], TRIAL_MAX)?;
+        let answers = ping(&[(addr, SMALL); AT_ONCE], TRIAL_TIMEOUT)?;
         lost += answers.iter().filter(|answer| answer.is_none()).count();
         if lost > 1 {
             return Ok(Some((lost, round * AT_ONCE)));
@@ -175,7 +179,7 @@ fn losses(addr: IpAddr) -> io::Result<Option<(usize, usize)>> {
 fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Result<Hop> {
     let answers = ping(
         &[SMALL, size, SMALL, size].map(|size| (addr, size)),
-        TRIAL_MAX,
+        TRIAL_TIMEOUT,
     )?;
     let (small, large) = (answers[0].or(answers[2]), answers[1].or(answers[3]));
     if let Some((lost, sent)) = small.map(|_| losses(addr)).transpose()?.flatten() {
@@ -189,14 +193,14 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
                  namespaces"
     );
     let connected =
-        (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), TRIAL_MAX));
+        (port != 0).then(|| TcpStream::connect_timeout(&(addr, port).into(), TRIAL_TIMEOUT));
     let probe = HopKind::Probe;
     Ok(match (small, large, connected) {
         (Some(_), None, _) => HopKind::Mtu.broken(
             format!("{addr} responds to small packets, but not to packets of {size} bytes"),
             format!("check whether the interface MTU in {target} or in the client was changed"),
         ),
-        (.., Some(Ok(_))) => probe.well(format!("{addr} accepts connections on port {port}")),
+        (.., Some(Ok(_))) => probe.healthy(format!("{addr} accepts connections on port {port}")),
         (.., Some(Err(error))) if error.kind() == io::ErrorKind::ConnectionRefused => probe.broken(
             format!("{addr} is reachable, but nothing listens on port {port}"),
             format!(
@@ -211,7 +215,7 @@ fn test_connection(addr: IpAddr, size: u32, port: u16, target: &str) -> io::Resu
                  -K LINK tx-checksum-ip-generic off` on both nodes"
             ),
         ),
-        (_, Some(took), None) => probe.well(format!(
+        (_, Some(took), None) => probe.healthy(format!(
             "{addr} responds to a {size}-byte ping in {:.1} ms",
             took.as_secs_f64() * 1e3
         )),

@@ -22,7 +22,7 @@ use crate::network::config::DataplaneConfig;
 use crate::network::sandbox::{STANDALONE_PREFIX, SandboxPlan, label};
 use crate::network::{NetworkError, NetworkView};
 use crate::owner::Owner;
-use crate::timing::TRIAL_MAX;
+use crate::timing::TRIAL_TIMEOUT;
 
 /// Capacity of the job queue. Callers wait for their job anyway, so a larger queue would not help.
 const QUEUE: usize = 64;
@@ -102,7 +102,11 @@ impl DnsClient {
 
     /// Keeps a running server's state for these sandboxes and their networks. Removes all other
     /// sandboxes of the same kind (standalone containers or tasks).
-    pub async fn retain(&self, plans: &[SandboxPlan], standalone: bool) -> Result<(), NetworkError> {
+    pub async fn retain(
+        &self,
+        plans: &[SandboxPlan],
+        standalone: bool,
+    ) -> Result<(), NetworkError> {
         {
             let mut desired = self.desired.lock();
             let listed: BTreeMap<String, Option<SandboxDns>> = plans
@@ -179,7 +183,7 @@ impl DnsClient {
         let is_needed = !self.desired.lock().sandboxes.is_empty();
         !is_needed
             || matches!(
-                timeout(TRIAL_MAX, self.submit(Subject::Ping)).await,
+                timeout(TRIAL_TIMEOUT, self.submit(Subject::Ping)).await,
                 Ok(Ok(_))
             )
     }

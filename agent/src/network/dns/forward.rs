@@ -90,7 +90,9 @@ async fn in_domain(
         query,
         over_tcp: original.over_tcp,
     });
-    let (bytes, code) = upstream.resolve(&question, &upstream_config.servers).await?;
+    let (bytes, code) = upstream
+        .resolve(&question, &upstream_config.servers)
+        .await?;
     if code != ResponseCode::NoError {
         return None;
     }

@@ -8,7 +8,7 @@ use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
 
 use super::wire::NetworkRecords;
-use crate::timing::NAME_REMEMBERED;
+use crate::timing::DNS_CACHE_TIME;
 
 /// The time at which each address last appeared in a response.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl RecentAnswers {
         new: &NetworkRecords,
         now: Instant,
     ) -> Duration {
-        let left = |at: &Instant| (*at + NAME_REMEMBERED).saturating_duration_since(now);
+        let left = |at: &Instant| (*at + DNS_CACHE_TIME).saturating_duration_since(now);
         self.0.retain(|_, at| !left(at).is_zero());
         let ready = |names: &NetworkRecords| -> HashSet<IpAddr> {
             let tasks = names.tasks.iter().filter(|task| task.ready);
@@ -90,8 +90,11 @@ mod tests {
             Duration::ZERO
         );
         let left = recent.cache_lifetime(&both, &first, after(200));
-        assert_eq!(left, NAME_REMEMBERED - Duration::from_millis(200));
-        assert_eq!(recent.cache_lifetime(&both, &first, after(1200)), Duration::ZERO);
+        assert_eq!(left, DNS_CACHE_TIME - Duration::from_millis(200));
+        assert_eq!(
+            recent.cache_lifetime(&both, &first, after(1200)),
+            Duration::ZERO
+        );
         assert!(recent.0.is_empty(), "old ones are dropped");
     }
 }

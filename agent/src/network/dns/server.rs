@@ -26,13 +26,13 @@ use tokio::time::timeout;
 use super::super::lb::{DNS_ADDR, DNS_PORT};
 use super::answer::{self, Outcome, Table};
 use super::forward::{UpstreamConfig, forward};
-use super::recent_answers::RecentAnswers;
 use super::handover::Inherited;
-use super::upstream::{ResolvConfCache, ClientQuery, Server, Upstream};
+use super::recent_answers::RecentAnswers;
+use super::upstream::{ClientQuery, ResolvConfCache, Server, Upstream};
 use super::wire::{self, NetworkRecords, Reply, Request, SandboxDns, VERSION};
 use crate::network::host::netns::run_in;
 use crate::network::host::watcher::register;
-use crate::timing::{DNS_IDLE_MAX, NAMES_ADOPT_MAX};
+use crate::timing::{DNS_ADOPT_TIMEOUT, DNS_IDLE_TIMEOUT};
 
 /// Maximum concurrent upstream UDP queries per sandbox.
 const FORWARDS_MAX: usize = 256;
@@ -75,7 +75,8 @@ pub async fn run(
         |what: &str, error: io::Error| format!("names: {what} in {}: {error}", run_dir.display());
     // Detach from the agent's session and terminal. Fails only if this process already leads one.
     let _ = nix::unistd::setsid();
-    let lock = fs::File::create(run_dir.join("names.lock")).map_err(|e| step("create the lock file", e))?;
+    let lock = fs::File::create(run_dir.join("names.lock"))
+        .map_err(|e| step("create the lock file", e))?;
     // Blocks until a previous server has exited.
     let _lock = Flock::lock(lock, FlockArg::LockExclusive)
         .map_err(|(_, error)| step("take the lock", error.into()))?;
@@ -102,7 +103,7 @@ pub async fn run(
             // Close unclaimed inherited sockets, which would keep removed namespaces alive.
             let leftovers = Rc::clone(&state);
             tokio::task::spawn_local(async move {
-                tokio::time::sleep(NAMES_ADOPT_MAX).await;
+                tokio::time::sleep(DNS_ADOPT_TIMEOUT).await;
                 leftovers.inherited.take();
             });
             let mut agents = JoinSet::new();
@@ -259,12 +260,8 @@ impl State {
 
     /// Starts serving a sandbox. Keeps its sockets open if only its configuration changed.
     async fn add_sandbox(self: &Rc<Self>, names: SandboxDns) -> Result<(), String> {
-        let failed = |error: io::Error| {
-            format!(
-                "open DNS sockets in {}: {error}",
-                names.netns.display()
-            )
-        };
+        let failed =
+            |error: io::Error| format!("open DNS sockets in {}: {error}", names.netns.display());
         let inode = fs::metadata(&names.netns).map_err(failed)?.ino();
         if let Some(served) = self.sandboxes.borrow_mut().get_mut(&names.id)
             && served.inode == inode
@@ -479,9 +476,9 @@ async fn serve_tcp(state: Rc<State>, sandbox: Rc<str>, listener: TcpListener) {
 
 async fn serve_connection(state: &State, sandbox: &str, mut stream: TcpStream) -> io::Result<()> {
     loop {
-        let length = timeout(DNS_IDLE_MAX, stream.read_u16()).await??;
+        let length = timeout(DNS_IDLE_TIMEOUT, stream.read_u16()).await??;
         let mut packet = vec![0; usize::from(length)];
-        timeout(DNS_IDLE_MAX, stream.read_exact(&mut packet)).await??;
+        timeout(DNS_IDLE_TIMEOUT, stream.read_exact(&mut packet)).await??;
         let bytes = match state.decide(sandbox, &packet) {
             Decision::Ignore => return Ok(()),
             Decision::Answer(message) => answer::encode(message, None),
@@ -499,6 +496,6 @@ async fn serve_connection(state: &State, sandbox: &str, mut stream: TcpStream) -
         };
         let mut frame = (bytes.len() as u16).to_be_bytes().to_vec();
         frame.extend(bytes);
-        timeout(DNS_IDLE_MAX, stream.write_all(&frame)).await??;
+        timeout(DNS_IDLE_TIMEOUT, stream.write_all(&frame)).await??;
     }
 }

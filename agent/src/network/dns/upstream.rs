@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use super::resolvconf::ResolvConf;
 use crate::network::host::netns::run_in;
 use crate::timing::{
-    DNS_ANSWER_MAX, DNS_NEXT_SERVER, DNS_PROBE_INTERVAL, DNS_RESEND, DNS_SOCKET_RETRY,
+    DNS_NEXT_SERVER, DNS_PROBE_INTERVAL, DNS_RESEND, DNS_SOCKET_RETRY, DNS_UPSTREAM_TIMEOUT,
 };
 
 /// A cache of the host's resolv.conf, reloaded when the file changes.
@@ -188,7 +188,7 @@ async fn attempt(question: &ClientQuery, server: &Server) -> io::Result<Answer> 
             false => Ok(answer),
         }
     };
-    timeout(DNS_ANSWER_MAX, pending).await?
+    timeout(DNS_UPSTREAM_TIMEOUT, pending).await?
 }
 
 /// Copies a query with a new random ID, which makes responses hard to spoof.

@@ -155,7 +155,9 @@ impl Gateway {
             .find(|(of, _)| link.is_some_and(|link| link.index == *of));
         // If the bridge was removed, recover its address from a container's default route.
         let addr = on_host.map(|(_, addr)| *addr).or_else(|| {
-            let of_gateway = sandboxes.iter().filter(|adopted| adopted.attachments.is_empty());
+            let of_gateway = sandboxes
+                .iter()
+                .filter(|adopted| adopted.attachments.is_empty());
             let mut gateways = of_gateway.map(|adopted| gateway_from_default_route(adopted.netns));
             gateways.find_map(|route| route.ok().flatten())
         });

@@ -7,8 +7,8 @@ use crate::network::host::Host;
 use crate::network::host::family::Family;
 use crate::network::host::netlink::ignore_gone;
 use crate::network::host::nft::Batch;
-use crate::network::host::ports::{reserve, program_at};
-use crate::network::host_port::{Binding, PublishedPort, Target, key, encode_target};
+use crate::network::host::ports::{program_at, reserve};
+use crate::network::host_port::{Binding, PublishedPort, Target, encode_target, key};
 use crate::network::{NetworkError, failed_to};
 use crate::owner::Owner;
 
@@ -120,15 +120,19 @@ impl Gateway {
             .commit(batch)
             .map_err(failed_to("publish a port"))?;
         let opened = bindings.iter().map(|binding| binding.host_port).collect();
-        host.nft
-            .delete_udp_flows(&opened)
-            .map_err(failed_to("delete the conntrack entries of a published port"))?;
+        host.nft.delete_udp_flows(&opened).map_err(failed_to(
+            "delete the conntrack entries of a published port",
+        ))?;
         self.bindings.insert(owner.clone(), bindings);
         Ok(self.bound(owner))
     }
 
     /// Unpublishes all ports of a sandbox.
-    pub(in crate::network) fn unpublish(&mut self, host: &Host, owner: &Owner) -> Result<(), NetworkError> {
+    pub(in crate::network) fn unpublish(
+        &mut self,
+        host: &Host,
+        owner: &Owner,
+    ) -> Result<(), NetworkError> {
         let bindings = self.bindings.get(owner).map(Vec::as_slice);
         let Some(bindings @ [first, ..]) = bindings else {
             return Ok(());
@@ -152,6 +156,8 @@ impl Gateway {
             .delete_connections(|protocol, _, reply_source| {
                 i32::from(protocol) == libc::IPPROTO_UDP && udp.contains(&reply_source)
             })
-            .map_err(failed_to("delete the conntrack entries of a published port"))
+            .map_err(failed_to(
+                "delete the conntrack entries of a published port",
+            ))
     }
 }

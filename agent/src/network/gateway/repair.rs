@@ -9,18 +9,18 @@ use std::io;
 
 use ipnet::IpNet;
 
-use crate::network::bridges::FAMILY;
 use super::{Gateway, check_bridge, create_bridge, port_name, port_settings};
+use crate::network::bridges::FAMILY;
 use crate::network::host::Host;
 use crate::network::host::family::Family;
-use crate::network::host::firewall::{self, Verdict, Direction};
+use crate::network::host::firewall::{self, Direction, Verdict};
 use crate::network::host::iptables_legacy;
 use crate::network::host::nft::{Batch, TABLE, Value};
 use crate::network::host::ports::reserve;
 use crate::network::host::route::Link;
 use crate::network::host::settings::{OPENED, Written};
-use crate::network::ingress::LINK as INGRESS;
 use crate::network::host_port::{Binding, PORTS, PORTS_AT};
+use crate::network::ingress::LINK as INGRESS;
 use crate::network::{NetworkError, failed_to};
 use crate::owner::Owner;
 
@@ -50,7 +50,11 @@ impl Gateway {
     }
 
     /// Sets the VXLAN port, which containers are blocked from using.
-    pub(in crate::network) fn set_vxlan_port(&mut self, host: &Host, port: u16) -> Result<(), NetworkError> {
+    pub(in crate::network) fn set_vxlan_port(
+        &mut self,
+        host: &Host,
+        port: u16,
+    ) -> Result<(), NetworkError> {
         let changed = self.vxlan_port.replace(port) != Some(port);
         if changed && !self.bridges.is_empty() {
             self.write_rules(host)
@@ -69,7 +73,11 @@ impl Gateway {
 
     /// Restores missing bridges, ports, sysctls and rules. `also` names an extra interface that
     /// other programs' firewalls must let through.
-    pub fn repair(&mut self, host: &Host, also: Option<&str>) -> Result<RepairReport, NetworkError> {
+    pub fn repair(
+        &mut self,
+        host: &Host,
+        also: Option<&str>,
+    ) -> Result<RepairReport, NetworkError> {
         let mut report = RepairReport::default();
         if self.bridges.is_empty() {
             return Ok(report);
@@ -209,7 +217,8 @@ impl Gateway {
     fn take_ports(&mut self, host: &Host) {
         let without = self.bindings.values_mut().flatten();
         for binding in without.filter(|binding| binding.holder.is_none()) {
-            if let Ok((holder, _)) = reserve(host, binding.protocol, binding.host_port, binding.at) {
+            if let Ok((holder, _)) = reserve(host, binding.protocol, binding.host_port, binding.at)
+            {
                 binding.holder = holder;
             }
         }

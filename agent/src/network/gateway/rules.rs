@@ -5,15 +5,15 @@
 
 use ipnet::IpNet;
 
-use crate::network::bridges::{BridgePlan, FAMILY};
 use super::Gateway;
+use crate::network::bridges::{BridgePlan, FAMILY};
 use crate::network::host::family::Family;
 use crate::network::host::nft::{
     Batch, Hook, TYPE_LINK, TYPE_PROTO_PORT, address_and_port, address_protocol_and_port,
 };
 use crate::network::host::settings::OPENED;
-use crate::network::ingress::LINK as INGRESS;
 use crate::network::host_port::{Binding, PORTS, PORTS_AT};
+use crate::network::ingress::LINK as INGRESS;
 
 impl Gateway {
     /// Returns a batch that replaces our IPv4 table on the host.

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{Interest, Ready};
 
-use crate::timing::CHANGES_SETTLE;
+use crate::timing::CHANGES_DEBOUNCE;
 
 const GROUPS: i32 = libc::RTMGRP_LINK
     | libc::RTMGRP_IPV4_IFADDR
@@ -62,7 +62,7 @@ impl HostChanges {
     /// Fails if the netlink socket can no longer be read.
     pub async fn next(&mut self) -> io::Result<()> {
         let _ = self.socket.readable().await?;
-        tokio::time::sleep(CHANGES_SETTLE).await;
+        tokio::time::sleep(CHANGES_DEBOUNCE).await;
         let mut ready = self.socket.readable().await?;
         // Discard the notifications: their content does not matter, nor does an overflow.
         let mut buffer = [0u8; 4096];

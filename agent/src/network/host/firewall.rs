@@ -115,7 +115,10 @@ pub fn judge(chain: &Chain, rules: &[Rule], link: &str) -> Verdict {
     if is_shared(chain) {
         let before = &own[..first_drop.unwrap_or(own.len())];
         let directions = [Direction::Out, Direction::In];
-        let missing: Vec<Direction> = directions.into_iter().filter(|w| !named(before, *w)).collect();
+        let missing: Vec<Direction> = directions
+            .into_iter()
+            .filter(|w| !named(before, *w))
+            .collect();
         return if missing.is_empty() {
             Verdict::Clear
         } else if own.iter().any(|rule| names(rule, link)) && missing.len() == 2 {

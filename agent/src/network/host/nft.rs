@@ -567,7 +567,9 @@ impl Nft {
             Some(u32::from_be_bytes(count))
         })?;
         let count = found.first().copied();
-        count.ok_or_else(|| io::Error::other("the kernel did not report the number of conntrack entries"))
+        count.ok_or_else(|| {
+            io::Error::other("the kernel did not report the number of conntrack entries")
+        })
     }
 
     /// Deletes the conntrack entries of UDP flows that reached these ports before they had a DNAT

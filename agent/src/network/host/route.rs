@@ -538,7 +538,12 @@ impl Route {
 
     /// Adds an `onlink` default route via `gateway` to `table`. With `None`, adds it to the main
     /// table with a high metric, as a fallback.
-    pub fn add_onlink_default_route(&self, index: u32, gateway: IpAddr, table: Option<u8>) -> io::Result<()> {
+    pub fn add_onlink_default_route(
+        &self,
+        index: u32,
+        gateway: IpAddr,
+        table: Option<u8>,
+    ) -> io::Result<()> {
         const LAST_RESORT: u32 = 4096;
         const ONLINK: u32 = 4;
         let [a, b, c, d] = ONLINK.to_ne_bytes();

@@ -18,7 +18,7 @@ use crate::network::host::netns;
 use crate::network::host::nft::{
     Batch, Hook, INGRESS_TABLE, TYPE_PROTO_PORT, Value, address_and_port, address_protocol_and_port,
 };
-use crate::network::host::ports::{reserve, program_at};
+use crate::network::host::ports::{program_at, reserve};
 use crate::network::host::route::RoutingRule;
 use crate::network::inner::Inner;
 use crate::network::overlay::{Overlay, mac_of};
@@ -141,7 +141,12 @@ impl IngressEndpoint {
 
     /// Installs a permanent neighbour entry for each task. With ARP, any container on the network
     /// that has raw sockets could impersonate another.
-    fn sync_neighbours(&mut self, host: &Host, link: u32, tasks: &BTreeSet<IpAddr>) -> io::Result<()> {
+    fn sync_neighbours(
+        &mut self,
+        host: &Host,
+        link: u32,
+        tasks: &BTreeSet<IpAddr>,
+    ) -> io::Result<()> {
         if self.link != link {
             self.link = link;
             self.known.clear();
@@ -255,7 +260,9 @@ impl Inner {
         if let Some(earlier) = earlier.filter(|earlier| *earlier != network) {
             self.leave_ingress(&earlier)?;
         }
-        self.with_overlay(&network, |overlay| self.attach_node(overlay, &network, plan))
+        self.with_overlay(&network, |overlay| {
+            self.attach_node(overlay, &network, plan)
+        })
     }
 
     fn attach_node(
@@ -317,7 +324,10 @@ impl Inner {
     }
 
     /// Detaches the node from the ingress network. Succeeds if it is not attached.
-    pub(in crate::network) fn leave_ingress(&self, network: &NetworkId) -> Result<(), NetworkError> {
+    pub(in crate::network) fn leave_ingress(
+        &self,
+        network: &NetworkId,
+    ) -> Result<(), NetworkError> {
         if self.ingress.lock().network() != Some(network) {
             return Ok(());
         }
@@ -402,7 +412,11 @@ fn routing_rules(family: Family) -> [RoutingRule<'static>; 2] {
 
 /// Deletes stale conntrack entries. Otherwise a UDP flow would stick to a withdrawn task, and
 /// connections to a removed task would hang.
-fn delete_stale_flows(host: &Host, old: Option<&Plan>, new: Option<&Plan>) -> Result<(), NetworkError> {
+fn delete_stale_flows(
+    host: &Host,
+    old: Option<&Plan>,
+    new: Option<&Plan>,
+) -> Result<(), NetworkError> {
     let Some(new) = new else { return Ok(()) };
     let served = |plan: &Plan| -> BTreeSet<u16> {
         let ports = plan

@@ -42,7 +42,11 @@ pub(in crate::network) fn connect(
         netns::sysctl(&format!("ipv4/conf/{LINK}/rp_filter"), "2")
     })?;
     let route = &sandbox.route;
-    let next_hop = if addr.is_ipv4() { PLACEHOLDER_GATEWAY } else { PLACEHOLDER_GATEWAY6 };
+    let next_hop = if addr.is_ipv4() {
+        PLACEHOLDER_GATEWAY
+    } else {
+        PLACEHOLDER_GATEWAY6
+    };
     if addr.is_ipv6() {
         sandbox.allow_ipv6(&["lo", LINK])?;
     }

@@ -99,7 +99,8 @@ impl Path {
         let is_as_before = self.search.is_none() && self.mtu == Some(largest);
         self.search = Some(next);
         if largest >= full || is_as_before || next.rounds >= ROUNDS {
-            (self.mtu, self.search, self.idle_rounds) = (Some(next.best), None, PROBE_EVERY_ROUNDS - 1);
+            (self.mtu, self.search, self.idle_rounds) =
+                (Some(next.best), None, PROBE_EVERY_ROUNDS - 1);
         }
     }
 }

@@ -16,7 +16,7 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
         return Vec::new();
     };
     let size = match mtu < full {
-        true => HopKind::Mtu.mended(
+        true => HopKind::Mtu.repaired(
             format!(
                 "packets of more than {mtu} bytes are lost on the way to {hostname}, although \
                  this node's interface carries {full}: the containers' route MTU was lowered (for \
@@ -24,10 +24,10 @@ fn measured(hostname: &str, path: &Path, full: u32) -> Vec<Hop> {
             ),
             "no action needed if this MTU is intended; otherwise check each link on the path",
         ),
-        false => HopKind::Mtu.well(format!("{mtu} bytes reach {hostname}")),
+        false => HopKind::Mtu.healthy(format!("{mtu} bytes reach {hostname}")),
     };
     vec![
-        HopKind::Path.well(format!(
+        HopKind::Path.healthy(format!(
             "{hostname} responds in {:.1} ms",
             path.round_trip.as_secs_f64() * 1e3
         )),
@@ -118,7 +118,7 @@ pub fn encrypted(
                 "a helper process"
             };
             let key = BASE64_STANDARD.encode(&peer.key.unwrap_or_default()[..6]);
-            let mut hops = vec![HopKind::Encryption.well(format!(
+            let mut hops = vec![HopKind::Encryption.healthy(format!(
                 "WireGuard in {backend} completed a handshake with {hostname} at {at}, key {key}…"
             ))];
             hops.extend(measured(

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
 use super::device::{Change, Key, Remote};
-use crate::timing::{HANDSHAKE_MAX, HANDSHAKE_RETRY, SILENT_TUNNEL_RETRY};
+use crate::timing::{HANDSHAKE_RETRY, HANDSHAKE_TIMEOUT, STALLED_TUNNEL_RETRY};
 
 /// A node that shares an encrypted network with this one.
 #[derive(Clone, Debug)]
@@ -69,7 +69,7 @@ impl Dialer {
             };
             if let Some(remote) = others.remove(&peer.key) {
                 let retry_after = if remote.handshake_done {
-                    SILENT_TUNNEL_RETRY
+                    STALLED_TUNNEL_RETRY
                 } else {
                     HANDSHAKE_RETRY
                 };
@@ -111,9 +111,9 @@ impl Dialer {
 
     /// Whether a peer is new and its first handshake has not timed out yet.
     pub fn awaits(&self, addr: Ipv4Addr, now: Instant) -> bool {
-        self.0
-            .get(&addr)
-            .is_some_and(|tried| tried.last_endpoint.is_none() && now - tried.first < HANDSHAKE_MAX)
+        self.0.get(&addr).is_some_and(|tried| {
+            tried.last_endpoint.is_none() && now - tried.first < HANDSHAKE_TIMEOUT
+        })
     }
 }
 

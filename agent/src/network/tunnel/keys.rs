@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::device::{Key, public};
-use crate::timing::TUNNEL_KEY_LIFE;
+use crate::timing::TUNNEL_KEY_LIFETIME;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Stored {
@@ -114,7 +114,7 @@ impl Keys {
         let old = self.stored;
         let is_old = now
             .duration_since(old.made)
-            .is_ok_and(|age| age >= TUNNEL_KEY_LIFE);
+            .is_ok_and(|age| age >= TUNNEL_KEY_LIFETIME);
         match old.used == old.newest && (is_old || generation > old.generation) {
             true => self.store(Stored {
                 used: old.used,
@@ -145,7 +145,7 @@ mod tests {
         let first = keys.used();
         keys.rotate(0, now).unwrap();
         assert_eq!(keys.announced().borrow()[..], first.1);
-        keys.rotate(0, now + TUNNEL_KEY_LIFE).unwrap();
+        keys.rotate(0, now + TUNNEL_KEY_LIFETIME).unwrap();
         let next = keys.announced().borrow().clone();
         assert_ne!(next[..], first.1);
         let mut keys = open();

@@ -26,7 +26,7 @@ use crate::network::host::Host;
 use crate::network::host::netns::{Netns, run_in};
 use crate::network::host::ping::{discover_mtu, enlarge_buffers};
 use crate::process::Handle;
-use crate::timing::{TUNNEL_KEEPALIVE, TUNNEL_MAX};
+use crate::timing::{TUNNEL_HELPER_TIMEOUT, TUNNEL_KEEPALIVE};
 
 /// Interval of timer updates in milliseconds, as boringtun recommends.
 const TICK: u8 = 250;
@@ -85,7 +85,7 @@ pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
     let mut stream = UnixStream::connect(socket)?;
     let process = Handle::open(getsockopt(&stream, sockopt::PeerCredentials)?.pid())?;
     let mut request_state = || {
-        stream.set_write_timeout(Some(TUNNEL_MAX))?;
+        stream.set_write_timeout(Some(TUNNEL_HELPER_TIMEOUT))?;
         stream.write_all(&serde_json::to_vec(change)?)?;
         stream.shutdown(Shutdown::Write)?;
         receive::<Result<State, String>>(&stream)
@@ -101,7 +101,7 @@ pub fn exchange(socket: &Path, change: &Change) -> io::Result<State> {
 }
 
 fn receive<T: serde::de::DeserializeOwned>(mut stream: &UnixStream) -> io::Result<T> {
-    stream.set_read_timeout(Some(TUNNEL_MAX))?;
+    stream.set_read_timeout(Some(TUNNEL_HELPER_TIMEOUT))?;
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;
     Ok(serde_json::from_slice(&bytes)?)
@@ -133,7 +133,7 @@ pub fn main() -> io::Result<()> {
         let [has_request, leaving, arriving] = waited.map(|fd| fd.any() == Some(true));
         if has_request && let Ok((mut stream, _)) = listener.accept() {
             let answer = receive(&stream).and_then(|change| device.change(change, &mut output));
-            let _ = stream.set_write_timeout(Some(TUNNEL_MAX));
+            let _ = stream.set_write_timeout(Some(TUNNEL_HELPER_TIMEOUT));
             let _ = stream.write_all(&serde_json::to_vec(
                 &answer.map_err(|error| error.to_string()),
             )?);

@@ -14,8 +14,8 @@ use crate::runtime::image_service::{
     HistoryEntry, Image, Images, Progress, ProgressStream, PruneOptions, Removed,
 };
 use crate::runtime::standalone::{
-    ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, StandaloneRuntime,
-    ProcessTable, UnpackOptions,
+    ByteStream, Change, ContainerStats, CpuStats, MemoryStats, PathStat, ProcessTable,
+    StandaloneRuntime, UnpackOptions,
 };
 use crate::runtime::{
     ContainerConfig, ContainerState, ExecInput, ExecOutput, ExecSession, RuntimeError,
@@ -234,7 +234,12 @@ impl StandaloneRuntime for FakeRuntime {
         self.known(owner).map(|_| Vec::new())
     }
 
-    async fn update_dns_files(&self, owner: &Owner, _: String, _: String) -> Result<(), RuntimeError> {
+    async fn update_dns_files(
+        &self,
+        owner: &Owner,
+        _: String,
+        _: String,
+    ) -> Result<(), RuntimeError> {
         self.known(owner).map(drop)
     }
 

@@ -336,7 +336,14 @@ pub(crate) fn copy(root: &OwnedFd, from: &Path, to: &Path) -> io::Result<()> {
     let target = OwnedFd::from(File::open(to)?);
     let unpack = std::thread::Builder::new()
         .name("fill-volume".to_owned())
-        .spawn(move || unpack_into(File::from(read), target.as_fd(), LiveTreeOptions::default(), u64::MAX))?;
+        .spawn(move || {
+            unpack_into(
+                File::from(read),
+                target.as_fd(),
+                LiveTreeOptions::default(),
+                u64::MAX,
+            )
+        })?;
     let mut packer = Packer::new(io::BufWriter::with_capacity(64 << 10, File::from(write)));
     let packed = packer
         .add(root, from, ".")

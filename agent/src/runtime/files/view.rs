@@ -17,10 +17,10 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::FileStat;
 use serde_json::Value;
 
-use crate::runtime::standalone::PathStat;
+use crate::runtime::shim::mount_points;
 use crate::runtime::shim::record::{ShimConfig, names};
 use crate::runtime::shim::rootfs::mount_root;
-use crate::runtime::shim::mount_points;
+use crate::runtime::standalone::PathStat;
 use crate::runtime::tree;
 
 /// A way to reach a container's file system.

@@ -63,7 +63,10 @@ impl Credentials {
             Err(reason) => {
                 tracing::warn!(program, reason, "credential helper failed for {registry}");
                 let helper_error = format!("{program}: {reason}");
-                Self { helper_error, ..given }
+                Self {
+                    helper_error,
+                    ..given
+                }
             }
         }
     }

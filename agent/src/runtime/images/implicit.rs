@@ -208,7 +208,8 @@ impl<'a> Stack<'a> {
     /// Returns the layer that defines the owner and mode of the directory `path`.
     fn owner_of(&mut self, path: &Path) -> io::Result<Option<usize>> {
         let directories = self.directories(path)?;
-        let is_explicit = |number: &&usize| !self.layers[**number].implicit.directories.contains(path);
+        let is_explicit =
+            |number: &&usize| !self.layers[**number].implicit.directories.contains(path);
         let owner = directories.iter().find(is_explicit).or(directories.last());
         Ok(owner.copied())
     }

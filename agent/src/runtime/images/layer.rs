@@ -44,7 +44,9 @@ pub(crate) enum LayerError {
     Refused { path: PathBuf, why: String },
     #[error("the unpacked size exceeds the limit of {limit} bytes")]
     TooLarge { limit: u64 },
-    #[error("digest mismatch: the contents are {found}, but the image configuration expects {expected}")]
+    #[error(
+        "digest mismatch: the contents are {found}, but the image configuration expects {expected}"
+    )]
     WrongContents { expected: String, found: String },
     #[error("cannot write {path:?}: {source}")]
     Write { path: PathBuf, source: io::Error },
@@ -242,7 +244,11 @@ impl<'a> Unpacker<'a> {
             return self.set_time_later(path, entry.mtime);
         }
         let (above, name) = tree::split(path);
-        if is_layer && above.iter().any(|part| part.as_bytes().starts_with(AUFS_METADATA)) {
+        if is_layer
+            && above
+                .iter()
+                .any(|part| part.as_bytes().starts_with(AUFS_METADATA))
+        {
             return Ok(());
         }
         let parent = self.parent(path)?;
@@ -287,7 +293,9 @@ impl<'a> Unpacker<'a> {
                 major: 0,
                 minor: 0,
             } if is_layer => return self.whiteout(parent, path),
-            ref kind => remove_existing(parent, name, matches!(kind, Kind::Directory)).map_err(sys)?,
+            ref kind => {
+                remove_existing(parent, name, matches!(kind, Kind::Directory)).map_err(sys)?
+            }
         };
         let mode = Some(entry.mode);
         match entry.kind {
@@ -386,10 +394,7 @@ impl<'a> Unpacker<'a> {
             }
             Kind::Unknown(kind) => {
                 let kind = char::from(kind).escape_default();
-                return Err(refused(
-                    path,
-                    format!("unknown tar entry type '{kind}'"),
-                ));
+                return Err(refused(path, format!("unknown tar entry type '{kind}'")));
             }
         }
         let time = &entry.mtime;
@@ -640,7 +645,10 @@ fn relative(path: &Path) -> Result<PathBuf, LayerError> {
             Component::RootDir | Component::CurDir => {}
             Component::ParentDir if result.pop() => {}
             Component::ParentDir | Component::Prefix(_) => {
-                return Err(refused(path, "the path escapes the root directory through .."));
+                return Err(refused(
+                    path,
+                    "the path escapes the root directory through ..",
+                ));
             }
         }
     }
@@ -662,7 +670,11 @@ fn same_file(left: BorrowedFd<'_>, name: &OsStr, right: BorrowedFd<'_>, other: &
 
 /// Removes an existing entry so that a later entry can replace it. Keeps a directory if
 /// `keep_directory` is set. Returns whether the removed entry was a whiteout.
-fn remove_existing(parent: BorrowedFd<'_>, name: &OsStr, keep_directory: bool) -> nix::Result<bool> {
+fn remove_existing(
+    parent: BorrowedFd<'_>,
+    name: &OsStr,
+    keep_directory: bool,
+) -> nix::Result<bool> {
     let meta = match fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
         Ok(meta) => meta,
         Err(nix::Error::ENOENT) => return Ok(false),

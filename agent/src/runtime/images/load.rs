@@ -150,7 +150,9 @@ impl Files {
             .map_err(|err| failed(err.to_string()))?
             .len();
         if size > MAX_JSON {
-            return Err(failed(format!("{size} bytes exceed the limit of {MAX_JSON} bytes")));
+            return Err(failed(format!(
+                "{size} bytes exceed the limit of {MAX_JSON} bytes"
+            )));
         }
         fs::read(place).map_err(|err| failed(err.to_string()))
     }
@@ -248,7 +250,11 @@ fn blob(digest: &str) -> Result<PathBuf, String> {
 
 /// Decompresses an archive into the file `to` and returns its digest. Fails if it reaches
 /// `max_bytes`.
-pub(crate) fn decompress_layer(archive: impl Read, to: &Path, max_bytes: u64) -> io::Result<String> {
+pub(crate) fn decompress_layer(
+    archive: impl Read,
+    to: &Path,
+    max_bytes: u64,
+) -> io::Result<String> {
     let mut archive = decompress(archive)?.take(max_bytes);
     let mut file = File::create_new(to)?;
     let mut hash = Sha256::new();

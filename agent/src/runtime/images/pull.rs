@@ -21,10 +21,10 @@ use tokio::sync::Semaphore;
 use self::manifest::{Descriptor, FetchedImage, platforms};
 use self::remote::Remote;
 use super::credential_helper::Credentials;
-use super::service::ProgressSender;
 use super::platform::Platforms;
 use super::registry::{Registries, RegistryError};
-use super::store::{ImageRecord, ImageStore, MAX_LAYERS, parse_digest, dedup_layers};
+use super::service::ProgressSender;
+use super::store::{ImageRecord, ImageStore, MAX_LAYERS, dedup_layers, parse_digest};
 use crate::runtime::RuntimeError;
 use crate::runtime::spec::bundle::ImageConfig;
 
@@ -126,7 +126,9 @@ impl Puller {
             Err(err) => return Err(remote.error(err)),
         };
         let (repository, tag) = (reference.repository(), reference.tag().unwrap_or(""));
-        progress.status(tag, &format!("Pulling from {repository}")).await;
+        progress
+            .status(tag, &format!("Pulling from {repository}"))
+            .await;
         let found = self.select_image(&remote, body, &digest).await?;
         let diff_ids = found.image.rootfs.diff_ids;
         if found.layers.len() != diff_ids.len() {
@@ -266,7 +268,9 @@ impl Puller {
             let remote = remote(mirror);
             match remote.manifest(None).await {
                 Ok(found) => return (remote, Ok(found)),
-                Err(error) => tracing::debug!(image, %error, "cannot fetch the manifest from a mirror"),
+                Err(error) => {
+                    tracing::debug!(image, %error, "cannot fetch the manifest from a mirror")
+                }
             }
         }
         let remote = remote(
@@ -340,7 +344,6 @@ impl Puller {
             "the index has more than {MAX_MANIFESTS} candidate manifests for this platform"
         )))
     }
-
 }
 
 /// Returns the short form of a digest: its first 12 hex digits.

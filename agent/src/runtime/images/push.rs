@@ -5,9 +5,9 @@ use std::path::Path;
 use serde::Deserialize;
 
 use super::load::Files;
-use super::service::ProgressSender;
 use super::pull::short;
 use super::registry::{RegistryError, Repository};
+use super::service::ProgressSender;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -40,7 +40,10 @@ pub(crate) async fn push(
     progress: &ProgressSender,
 ) -> Result<(String, u64), String> {
     let index: Index = files.json(Path::new("index.json"))?;
-    let image = index.manifests.first().ok_or("the archive contains no image")?;
+    let image = index
+        .manifests
+        .first()
+        .ok_or("the archive contains no image")?;
     let bytes = files.read(&blob(&image.digest))?;
     let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|err| err.to_string())?;
     for layer in &manifest.layers {

@@ -25,7 +25,7 @@ use swarm_proto::image::ImageRef;
 use swarm_proto::v1::RegistryAuth;
 
 use crate::runtime::http::HttpClient;
-use crate::timing::REGISTRY_CONNECT_MAX;
+use crate::timing::REGISTRY_CONNECT_TIMEOUT;
 
 /// Maximum size of a manifest or configuration in bytes, as in containerd.
 pub(crate) const MANIFEST_MAX: usize = 4 << 20;
@@ -180,7 +180,7 @@ fn configure(builder: ClientBuilder) -> ClientBuilder {
         }
     });
     builder
-        .connect_timeout(REGISTRY_CONNECT_MAX)
+        .connect_timeout(REGISTRY_CONNECT_TIMEOUT)
         .redirect(follow)
 }
 
@@ -379,7 +379,6 @@ impl Repository<'_> {
             None => request,
         }
     }
-
 }
 
 /// Parses a registry's error body. Returns whether it means "not found", and the error text.

@@ -130,7 +130,12 @@ impl ImageStore {
     }
 
     /// Syncs a finished layer and renames it to its final name.
-    pub fn commit_layer(&self, dir: &Path, diff_id: &str, implicit: &ImplicitEntries) -> io::Result<()> {
+    pub fn commit_layer(
+        &self,
+        dir: &Path,
+        diff_id: &str,
+        implicit: &ImplicitEntries,
+    ) -> io::Result<()> {
         if !implicit.is_empty() {
             let path = dir.join(IMPLICIT_FILE);
             fs::write(&path, implicit.to_bytes()?).map_err(|err| at(&path, err))?;

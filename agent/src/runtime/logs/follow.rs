@@ -16,7 +16,7 @@ use tokio::io::unix::AsyncFd;
 use super::file::{LogReader, Position};
 use crate::runtime::shim::record::{names, read_exit};
 use crate::runtime::{LogLine, LogOptions, LogStream, RuntimeError};
-use crate::timing::LOG_LOOK;
+use crate::timing::LOG_POLL_INTERVAL;
 
 /// Lines read at once on the blocking pool.
 const BATCH: usize = 1024;
@@ -158,7 +158,7 @@ impl Follower {
             match &mut self.at_end {
                 _ if ended => return Ok(None),
                 AtEnd::Stop => return Ok(None),
-                AtEnd::Poll => tokio::time::sleep(LOG_LOOK).await,
+                AtEnd::Poll => tokio::time::sleep(LOG_POLL_INTERVAL).await,
                 AtEnd::Watch(watch) => {
                     let mut guard = watch.readable_mut().await.map_err(failed)?;
                     while guard.get_inner().0.read_events().is_ok() {}

@@ -92,8 +92,14 @@ impl RetainedLogs {
     }
 
     /// Deletes the logs for which `doomed` returns true.
-    fn remove(&self, retained: &mut Vec<RetainedLog>, doomed: impl Fn(&RetainedLog) -> bool) -> io::Result<()> {
-        let gone: Vec<RetainedLog> = retained.extract_if(.., |retained| doomed(retained)).collect();
+    fn remove(
+        &self,
+        retained: &mut Vec<RetainedLog>,
+        doomed: impl Fn(&RetainedLog) -> bool,
+    ) -> io::Result<()> {
+        let gone: Vec<RetainedLog> = retained
+            .extract_if(.., |retained| doomed(retained))
+            .collect();
         for retained in gone {
             remove_tree(&self.path(retained.number, &retained.task.id))?;
         }
@@ -102,20 +108,27 @@ impl RetainedLogs {
 
     /// Deletes the logs of these tasks.
     pub fn remove_tasks(&self, tasks: &[String]) -> io::Result<()> {
-        self.remove(&mut self.retained.lock(), |retained| tasks.contains(&retained.task.id))
+        self.remove(&mut self.retained.lock(), |retained| {
+            tasks.contains(&retained.task.id)
+        })
     }
 
     /// Returns the directory that holds a task's log.
     pub fn find(&self, task: &TaskId) -> Option<PathBuf> {
         let retained = self.retained.lock();
-        let found = retained.iter().find(|retained| retained.task.id == **task)?;
+        let found = retained
+            .iter()
+            .find(|retained| retained.task.id == **task)?;
         Some(self.path(found.number, &found.task.id))
     }
 
     /// Returns the tasks that have a retained log, oldest first.
     pub fn tasks(&self) -> Vec<Task> {
         let retained = self.retained.lock();
-        retained.iter().map(|retained| retained.task.clone()).collect()
+        retained
+            .iter()
+            .map(|retained| retained.task.clone())
+            .collect()
     }
 }
 

@@ -24,7 +24,7 @@ use super::metadata::LogMetadata;
 use crate::owner::Owner;
 use crate::panics::caught;
 use crate::runtime::{LogLine, RuntimeError};
-use crate::timing::{RECEIVER_AWAY_MAX, RECEIVER_MAX, RETRY, RETRY_MAX};
+use crate::timing::{LOG_FLUSH_TIMEOUT, LOG_SEND_TIMEOUT, RETRY, RETRY_MAX};
 
 /// Name of the file in the container's directory that stores the position of the last line sent.
 const POSITION: &str = "sent";
@@ -145,7 +145,11 @@ where
 }
 
 /// Forwards the log until the container has exited and all its lines are sent or abandoned.
-async fn follow_and_send(dir: &Path, metadata: &LogMetadata, receiver: &mut Receiver) -> Result<(), String> {
+async fn follow_and_send(
+    dir: &Path,
+    metadata: &LogMetadata,
+    receiver: &mut Receiver,
+) -> Result<(), String> {
     let text = |err: RuntimeError| err.to_string();
     let start = Start::At(read_position(dir));
     let log = Follower::open(dir.to_owned(), true, start).await;
@@ -161,7 +165,7 @@ async fn follow_and_send(dir: &Path, metadata: &LogMetadata, receiver: &mut Rece
     Ok(())
 }
 
-/// Retries until the receiver accepts or rejects the lines. Gives up [`RECEIVER_AWAY_MAX`] after
+/// Retries until the receiver accepts or rejects the lines. Gives up [`LOG_FLUSH_TIMEOUT`] after
 /// the container is removed.
 async fn send_all(
     dir: &Path,
@@ -172,7 +176,7 @@ async fn send_all(
     let (mut done, mut wait, mut removed) = (0, RETRY, None);
     while done < lines.len() {
         let sending = receiver.send(metadata, lines, &mut done);
-        let result = tokio::time::timeout(RECEIVER_MAX, sending).await;
+        let result = tokio::time::timeout(LOG_SEND_TIMEOUT, sending).await;
         let late = |_| Err(SendError::Unavailable("timed out".to_owned()));
         let reason = match result.unwrap_or_else(late) {
             Ok(()) => return Ok(()),
@@ -189,11 +193,16 @@ async fn send_all(
         };
         if wait == RETRY {
             let (container, driver) = (&metadata.name, &metadata.driver);
-            tracing::warn!(container, driver, reason, "the log receiver is unavailable; retrying");
+            tracing::warn!(
+                container,
+                driver,
+                reason,
+                "the log receiver is unavailable; retrying"
+            );
         }
         if !dir.exists() {
             let since: &mut Instant = removed.get_or_insert_with(Instant::now);
-            if since.elapsed() > RECEIVER_AWAY_MAX {
+            if since.elapsed() > LOG_FLUSH_TIMEOUT {
                 return Err(reason);
             }
         }

@@ -227,7 +227,10 @@ impl OciRuntime {
     }
 
     /// Looks up the devices and shared namespaces that the container requests from the host.
-    async fn host_resources(&self, config: &ContainerConfig) -> Result<HostResources, RuntimeError> {
+    async fn host_resources(
+        &self,
+        config: &ContainerConfig,
+    ) -> Result<HostResources, RuntimeError> {
         let first = |what: &str, mode: &str| -> Result<Option<i32>, RuntimeError> {
             let Sharing::Container(id) = Sharing::parse(what, mode)? else {
                 return Ok(None);

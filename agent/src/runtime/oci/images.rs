@@ -16,14 +16,14 @@ use super::OciRuntime;
 use super::byte_stream::packed;
 use super::in_use::InUse;
 use crate::owner::Owner;
+use crate::runtime::images::pull::{blocking, parse, short};
+use crate::runtime::images::registry::RegistryError;
 use crate::runtime::images::service::{
     HistoryEntry, Image, Images, ProgressStream, PruneOptions, Removed, familiar,
 };
-use crate::runtime::images::pull::{blocking, parse, short};
-use crate::runtime::images::registry::RegistryError;
 use crate::runtime::images::store::{ImageRecord, parse_digest};
-use crate::runtime::standalone::ByteStream;
 use crate::runtime::shim::record;
+use crate::runtime::standalone::ByteStream;
 use crate::runtime::tree::remove_tree;
 use crate::runtime::{ContainerState, RuntimeError};
 
@@ -79,7 +79,11 @@ impl OciRuntime {
     }
 
     /// Removes the references `names`, and the image if none remain. Returns the list of removals.
-    async fn remove_references(&self, image: NamedImage, names: Vec<String>) -> Result<Vec<Removed>, RuntimeError> {
+    async fn remove_references(
+        &self,
+        image: NamedImage,
+        names: Vec<String>,
+    ) -> Result<Vec<Removed>, RuntimeError> {
         let store = self.store.clone();
         let removed = blocking(move || {
             let last = names.len() == image.records.len();
@@ -388,4 +392,3 @@ fn seconds(time: &str) -> i64 {
     time.parse::<prost_types::Timestamp>()
         .map_or(0, |time| time.seconds)
 }
-

@@ -9,12 +9,12 @@ use tokio::process::Command;
 use super::shims::{unkillable_error, wait_for_process};
 use super::{OciEngine, OciRuntime};
 use crate::owner::Owner;
-use crate::process::{everybody, kill_family};
+use crate::process::{all_pids, kill_family};
 use crate::runtime::images::pull::blocking;
 use crate::runtime::shim::record::{self, names};
 use crate::runtime::tree::remove_tree;
 use crate::runtime::{RuntimeError, cgroup, deletion};
-use crate::timing::SHIM_MAX;
+use crate::timing::SHIM_TIMEOUT;
 
 impl OciRuntime {
     /// Kills the container's processes and shim, and removes its cgroup and run directory.
@@ -34,7 +34,7 @@ impl OciRuntime {
         if let Some(shim) = shim
             && !dir.join(names::READY).exists()
         {
-            kill_family(shim, everybody).map_err(failed)?;
+            kill_family(shim, all_pids).map_err(failed)?;
         }
         let gone = async {
             for process in self.init(owner).into_iter().chain(shim) {
@@ -42,7 +42,7 @@ impl OciRuntime {
             }
             io::Result::Ok(())
         };
-        if let Ok(result) = tokio::time::timeout(SHIM_MAX, gone).await {
+        if let Ok(result) = tokio::time::timeout(SHIM_TIMEOUT, gone).await {
             result.map_err(failed)?;
         } else if let Some(shim) = shim {
             // The container may be dead while its shim is suspended, so kill the shim.
@@ -53,7 +53,7 @@ impl OciRuntime {
                 }
                 io::Result::Ok(())
             };
-            let gone = tokio::time::timeout(SHIM_MAX, gone).await;
+            let gone = tokio::time::timeout(SHIM_TIMEOUT, gone).await;
             gone.unwrap_or_else(|_| Err(unkillable_error()))
                 .map_err(failed)?;
         } else {
@@ -69,7 +69,7 @@ impl OciRuntime {
                 .kill_on_drop(true)
                 .output();
             let late = || io::Error::from(io::ErrorKind::TimedOut);
-            let delete = tokio::time::timeout(SHIM_MAX, delete).await;
+            let delete = tokio::time::timeout(SHIM_TIMEOUT, delete).await;
             match delete.unwrap_or_else(|_| Err(late())) {
                 Ok(_) => {}
                 // The OCI runtime was uninstalled. The container is dead, and its state is deleted

@@ -12,10 +12,10 @@ use tokio::net::UnixStream;
 use super::{OciRuntime, UNKNOWN_EXIT, never_started};
 use crate::owner::Owner;
 use crate::process::Process;
-use crate::runtime::signal_readiness::{SignalEffect, signal_effect};
 use crate::runtime::shim::record::{names, read_exit, write_exit};
+use crate::runtime::signal_readiness::{SignalEffect, signal_effect};
 use crate::runtime::{Exit, RuntimeError};
-use crate::timing::{LISTENS_RETRY, LISTENS_RETRY_MAX, SHIM_MAX};
+use crate::timing::{SHIM_TIMEOUT, SIGNAL_READY_POLL, SIGNAL_READY_POLL_MAX};
 
 impl OciRuntime {
     /// Returns the container's init process if it is alive.
@@ -62,7 +62,7 @@ impl OciRuntime {
             }
             io::Result::Ok(response)
         };
-        let response = match tokio::time::timeout(SHIM_MAX, exchange).await {
+        let response = match tokio::time::timeout(SHIM_TIMEOUT, exchange).await {
             Ok(Ok(response)) if response.is_empty() => return Ok(None),
             Ok(Ok(response)) => String::from_utf8_lossy(&response).trim().to_owned(),
             Ok(Err(_)) => return Ok(None),
@@ -96,8 +96,13 @@ impl OciRuntime {
     /// Waits until the container's init process is ready to handle `signal`, because a process that
     /// is still starting could miss it. Returns immediately if there is no such process. Waits at
     /// most `timeout` for a process that has a handler but appears to be still starting.
-    pub(super) async fn wait_until_signal_ready(&self, owner: &Owner, signal: i32, timeout: Duration) {
-        let (mut wait, mut early) = (LISTENS_RETRY, None);
+    pub(super) async fn wait_until_signal_ready(
+        &self,
+        owner: &Owner,
+        signal: i32,
+        timeout: Duration,
+    ) {
+        let (mut wait, mut early) = (SIGNAL_READY_POLL, None);
         // The kernel offers no notification for this, so poll.
         while let Some(init) = self.init(owner) {
             match signal_effect(init.pid, signal) {
@@ -111,7 +116,7 @@ impl OciRuntime {
                 }
             }
             tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(LISTENS_RETRY_MAX);
+            wait = (wait * 2).min(SIGNAL_READY_POLL_MAX);
         }
     }
 

@@ -21,12 +21,12 @@ use crate::runtime::files::pack;
 use crate::runtime::files::view::{self, View};
 use crate::runtime::images::layer::{self, LayerError, LiveTreeOptions};
 use crate::runtime::images::store::sync_dir;
-use crate::runtime::standalone::{
-    ByteStream, Change, ContainerStats, PathStat, StandaloneRuntime, ProcessTable, UnpackOptions,
-};
 use crate::runtime::shim::record::{self, names};
 use crate::runtime::shim::rootfs;
 use crate::runtime::spec::options;
+use crate::runtime::standalone::{
+    ByteStream, Change, ContainerStats, PathStat, ProcessTable, StandaloneRuntime, UnpackOptions,
+};
 use crate::runtime::tree::remove_tree;
 use crate::runtime::{
     ContainerConfig, ContainerState, ExecSession, RuntimeError, cgroup, limits, stats, tree,
@@ -96,7 +96,10 @@ impl OciRuntime {
         }
         if !left.is_empty() {
             let mut attachments = self.attachments.lock();
-            attachments.entry(owner.to_string()).or_default().extend(left);
+            attachments
+                .entry(owner.to_string())
+                .or_default()
+                .extend(left);
         }
     }
 
@@ -132,7 +135,9 @@ impl StandaloneRuntime for OciRuntime {
     async fn create_rootfs(&self, config: &ContainerConfig) -> Result<(), RuntimeError> {
         let owner = &config.owner;
         if !matches!(owner, Owner::Container(id) if swarm_proto::id::is_id(id)) {
-            return Err(RuntimeError::InvalidConfig(format!("invalid container ID: {owner}")));
+            return Err(RuntimeError::InvalidConfig(format!(
+                "invalid container ID: {owner}"
+            )));
         }
         let _step = self.step_lock(owner).lock_owned().await;
         if self.existing(owner).is_ok() {
@@ -177,7 +182,8 @@ impl StandaloneRuntime for OciRuntime {
             return Err(RuntimeError::Conflict(format!("container {id} is running")));
         }
         let known = record::load(&dir);
-        let known = known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
+        let known =
+            known.map_err(|reason| failed("prepare container start")(io::Error::other(reason)))?;
         // Kill the shim first, or it would overwrite the container's last exit status.
         if let Some(shim) = self.process(owner, names::SHIM) {
             shim.kill().map_err(failed("prepare container start"))?;
@@ -245,7 +251,10 @@ impl StandaloneRuntime for OciRuntime {
     async fn is_paused(&self, owner: &Owner) -> Result<bool, RuntimeError> {
         self.existing(owner)?;
         let group = self.cgroup(owner);
-        blocking("read container state", move || Ok(cgroup::is_frozen(&group))).await
+        blocking("read container state", move || {
+            Ok(cgroup::is_frozen(&group))
+        })
+        .await
     }
 
     async fn update(
@@ -276,10 +285,7 @@ impl StandaloneRuntime for OciRuntime {
 
     async fn stats(&self, owner: &Owner) -> Result<ContainerStats, RuntimeError> {
         let (pid, group) = (self.running(owner)?, self.cgroup(owner));
-        blocking("read container stats", move || {
-            stats::read(&group, pid)
-        })
-        .await
+        blocking("read container stats", move || stats::read(&group, pid)).await
     }
 
     async fn top(&self, owner: &Owner, arguments: &[String]) -> Result<ProcessTable, RuntimeError> {

@@ -163,7 +163,9 @@ impl AttachedClients {
         self.send(b'x', &code.to_be_bytes());
         loop {
             self.0.retain(|client| {
-                !client.gone && !client.waiting.is_empty() && client.last_progress.elapsed() < STALL_TIMEOUT
+                !client.gone
+                    && !client.waiting.is_empty()
+                    && client.last_progress.elapsed() < STALL_TIMEOUT
             });
             if self.0.is_empty() {
                 return;

@@ -24,7 +24,7 @@ use nix::sys::signalfd::SignalFd;
 use nix::sys::wait::WaitPidFlag;
 use nix::unistd::{ForkResult, fork};
 
-use super::attached::{Input, AttachedClients};
+use super::attached::{AttachedClients, Input};
 use super::children::{self, become_reaper, in_child};
 use super::engine::{self, Stdio3};
 use super::record::{ShimConfig, load, names, write_exit, write_json};
@@ -245,7 +245,8 @@ impl<'a> Shim<'a> {
             set_nonblocking(&output.file).map_err(step("set up output"))?;
         }
         write_json(&config.run_dir.join(names::INIT), &init).map_err(step("write PID"))?;
-        let listener = listen(&config.run_dir.join(names::SOCKET)).map_err(step("create socket"))?;
+        let listener =
+            listen(&config.run_dir.join(names::SOCKET)).map_err(step("create socket"))?;
         listener
             .set_nonblocking(true)
             .map_err(step("create socket"))?;

@@ -27,8 +27,8 @@ use swarm_proto::errors::chain;
 use super::bound_dev;
 use super::children::{exit_now, reap};
 use super::entry::{self, DeferredSetup, Entry};
-use super::record::{ShimConfig, names};
 use super::error_reports::{self, Reports};
+use super::record::{ShimConfig, names};
 use super::stdio::resize;
 use crate::runtime::spec::capabilities::capabilities;
 use crate::runtime::spec::host;
@@ -286,7 +286,9 @@ fn reset_signals() {
 /// Removes from the OCI spec the settings that [`Entry`] applies instead of libcontainer. `Entry`
 /// also covers `exec` processes, gives better errors, and uses a cached seccomp filter. A filter of
 /// `None` allows all system calls.
-pub(crate) fn take_deferred_setup(spec: &mut Value) -> Result<(Option<Filter>, DeferredSetup), String> {
+pub(crate) fn take_deferred_setup(
+    spec: &mut Value,
+) -> Result<(Option<Filter>, DeferredSetup), String> {
     let bad = |err: serde_json::Error| format!("runtime configuration: {err}");
     let filter = serde_json::from_value(spec["linux"]["seccomp"].take()).map_err(bad)?;
     let process = &mut spec["process"];

@@ -143,8 +143,7 @@ fn explain(log: &str, error: &str) -> String {
     }
     let bind = first.message.contains(r#"typ: Some("bind")"#);
     if bind && matches!(cause, Some(Errno::ENOTDIR | Errno::EINVAL)) {
-        summary
-            .push_str(" (only a file can be mounted on a file, and a directory on a directory)");
+        summary.push_str(" (only a file can be mounted on a file, and a directory on a directory)");
     }
     summary
 }

@@ -44,7 +44,8 @@ pub(crate) fn prepare(root: &Path, own: &Path, spec: &mut Value) -> Result<(), S
             _ => Kind::Directory,
         };
         let place = make(&root, &target, kind, &covered);
-        let place = place.map_err(|err| format!("create mount point {}: {err}", target.display()))?;
+        let place =
+            place.map_err(|err| format!("create mount point {}: {err}", target.display()))?;
         // The mount would propagate to the host and stay there.
         if let Some(above) = shared.iter().find(|above| place.starts_with(above)) {
             return Err(format!(

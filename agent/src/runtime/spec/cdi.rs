@@ -96,7 +96,9 @@ pub(super) fn read(dirs: &[PathBuf]) -> Vec<Description> {
     let read = |path: &Path| -> Result<Description, String> {
         let length = fs::metadata(path).map_err(|err| err.to_string())?.len();
         if length > LENGTH_MAX {
-            return Err(format!("{length} bytes exceed the limit of {LENGTH_MAX} bytes"));
+            return Err(format!(
+                "{length} bytes exceed the limit of {LENGTH_MAX} bytes"
+            ));
         }
         let text = fs::read_to_string(path).map_err(|err| err.to_string())?;
         parse(&text)

@@ -209,7 +209,11 @@ fn shared_memory(
     Ok(())
 }
 
-fn devices(spec: &mut Value, options: &HostOptions, side: &HostResources) -> Result<(), RuntimeError> {
+fn devices(
+    spec: &mut Value,
+    options: &HostOptions,
+    side: &HostResources,
+) -> Result<(), RuntimeError> {
     let rules = spec["linux"]["resources"]["devices"].as_array_mut();
     let rules = rules.expect("the base spec contains this list");
     if options.privileged {

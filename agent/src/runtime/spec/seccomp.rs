@@ -419,7 +419,10 @@ mod tests {
             assert_eq!(action, refuse(libc::EPERM), "{call}");
         }
         // An unassigned syscall number.
-        assert_eq!(evaluate(&program, X86_64, 5000, [0; 6]), refuse(libc::EPERM));
+        assert_eq!(
+            evaluate(&program, X86_64, 5000, [0; 6]),
+            refuse(libc::EPERM)
+        );
     }
 
     #[test]
@@ -439,7 +442,10 @@ mod tests {
         }
         assert_eq!(action_for(libc::SYS_clone3, 0), refuse(libc::ENOSYS));
         assert_eq!(action_for(libc::SYS_personality, 0), allow());
-        assert_eq!(action_for(libc::SYS_personality, 0x1234), refuse(libc::EPERM));
+        assert_eq!(
+            action_for(libc::SYS_personality, 0x1234),
+            refuse(libc::EPERM)
+        );
         assert_eq!(action_for(libc::SYS_socket, libc::AF_INET as u64), allow());
         for family in 0..64 {
             let denied = [libc::AF_VSOCK, libc::AF_ALG].contains(&family);
@@ -464,7 +470,10 @@ mod tests {
         ] {
             assert_eq!(action_for(call, 0), allow(), "{call}");
         }
-        assert_eq!(action_for(libc::SYS_clone, libc::CLONE_NEWNS as u64), allow());
+        assert_eq!(
+            action_for(libc::SYS_clone, libc::CLONE_NEWNS as u64),
+            allow()
+        );
         assert_eq!(action_for(libc::SYS_chroot, 0), refuse(libc::EPERM));
     }
 

@@ -192,7 +192,11 @@ pub(super) async fn create(
             make_source(mount).await.map_err(unavailable)?;
             continue;
         }
-        let path = deps.volumes.acquire(&task, mount).await.map_err(unavailable)?;
+        let path = deps
+            .volumes
+            .acquire(&task, mount)
+            .await
+            .map_err(unavailable)?;
         if !mount.no_copy && mount.sub_path.is_empty() {
             config.filled.push((mount.target.clone(), path.clone()));
         }

@@ -77,7 +77,10 @@ impl Node {
             assert!(!self.sandbox, "address given back while it is in use");
             assert!(!self.running(), "ended while its container runs");
         }
-        let ended = self.reported.iter().find(|s| **s > TaskState::Running as i32);
+        let ended = self
+            .reported
+            .iter()
+            .find(|s| **s > TaskState::Running as i32);
         if let Some(ended) = ended {
             assert_eq!(*ended, status.state, "a second end");
         }
@@ -90,9 +93,9 @@ impl Node {
             Action::Report(_) => return None,
             Action::Pull if fail => Event::PrepareFailed(Prepare::Image, failure()),
             Action::Pull => Event::ImageReady,
-            Action::EnsureSandbox { retry_forever: false } if fail => {
-                Event::PrepareFailed(Prepare::Sandbox, failure())
-            }
+            Action::EnsureSandbox {
+                retry_forever: false,
+            } if fail => Event::PrepareFailed(Prepare::Sandbox, failure()),
             Action::EnsureSandbox { .. } => {
                 self.sandbox = true;
                 Event::SandboxReady(Vec::new())
@@ -343,7 +346,10 @@ fn an_unhealthy_task_is_stopped_once_it_is_out_of_rotation() {
         panic!("{actions:?}");
     };
     assert!(!status.healthy && status.state() == TaskState::Running);
-    assert_eq!(machine.on(Event::OutOfRotation), [Action::Stop { attempt: 0 }]);
+    assert_eq!(
+        machine.on(Event::OutOfRotation),
+        [Action::Stop { attempt: 0 }]
+    );
 }
 
 #[test]
@@ -396,14 +402,21 @@ fn a_task_with_only_a_host_port_is_drained_without_a_withdrawal() {
 fn a_running_task_that_becomes_published_gets_another_attachment() {
     let running = Some(ContainerState::Running { pid: 1 });
     let desired = TaskState::Running as i32;
-    let mut machine = Machine::new("a".into(), desired_state(desired), &TaskRecord::default(), running);
+    let mut machine = Machine::new(
+        "a".into(),
+        desired_state(desired),
+        &TaskRecord::default(),
+        running,
+    );
     machine.steps();
     let published = DesiredState {
         networks: 2,
         ..desired_state(desired)
     };
     // A network is added during sandbox creation, and another one after it.
-    let again = [Action::EnsureSandbox { retry_forever: true }];
+    let again = [Action::EnsureSandbox {
+        retry_forever: true,
+    }];
     assert_eq!(machine.on(Event::Desired(published)), []);
     assert_eq!(machine.on(Event::SandboxReady(Vec::new())), again);
     machine.on(Event::SandboxReady(Vec::new()));

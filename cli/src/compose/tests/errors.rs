@@ -25,10 +25,7 @@ fn invalid_service_keys_give_exact_messages() {
             "deploy: {replicas: x}",
             "deploy.replicas: must be a whole number, e.g. 3 (given: \"x\")",
         ),
-        (
-            "imagge: x",
-            "imagge: unknown key: did you mean `image`?",
-        ),
+        ("imagge: x", "imagge: unknown key: did you mean `image`?"),
         ("xyzzy: x", "xyzzy: unknown key"),
         (
             "network_mode: service:db",
@@ -173,7 +170,10 @@ fn files_that_cannot_be_read_are_named() {
             "services: {web: {image: 'a:${VERSION:?say which}'}}",
             "compose.yaml:1: services.web.image: the variable VERSION must be set: say which",
         ),
-        ("include: [none.yaml]", "none.yaml: this file does not exist"),
+        (
+            "include: [none.yaml]",
+            "none.yaml: this file does not exist",
+        ),
         (
             "include: [compose.yaml]",
             "compose.yaml:1: include: the file includes itself, directly or indirectly (given: \"compose.yaml\")",

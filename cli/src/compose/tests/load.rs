@@ -25,7 +25,11 @@ fn read<T>(
     load: impl FnOnce(&Input<'_>) -> Result<T, Vec<Problem>>,
 ) -> Result<T, Vec<String>> {
     let mut files: BTreeMap<PathBuf, &str> = BTreeMap::new();
-    for (name, text) in SUPPORT_FILES.iter().chain(others).chain(&[("compose.yaml", text)]) {
+    for (name, text) in SUPPORT_FILES
+        .iter()
+        .chain(others)
+        .chain(&[("compose.yaml", text)])
+    {
         files.insert(Path::new("/srv/app").join(name), text);
     }
     let read = |path: &Path| match files.get(&Path::new("/srv/app").join(path)) {

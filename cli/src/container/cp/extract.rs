@@ -158,7 +158,9 @@ impl Extractor<'_> {
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
                 let mut file = File::from(openat(parent, name, flags, Mode::S_IRUSR)?);
                 if io::copy(entry, &mut file)? < entry.size() {
-                    return Err(invalid("the archive is truncated within this file".to_owned()));
+                    return Err(invalid(
+                        "the archive is truncated within this file".to_owned(),
+                    ));
                 }
                 Attributes::of(entry.header())?.apply(&file)?;
             }

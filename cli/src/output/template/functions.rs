@@ -155,7 +155,11 @@ fn slice(value: &Value, from: Option<&Value>, to: Option<&Value>) -> Result<Valu
             .zip(position(to, items.len()))
             .and_then(|(from, to)| items.get(from..to))
             .map(|items| items.to_vec().into()),
-        _ => return Err("template: error calling slice: can't slice a value of this type".to_owned()),
+        _ => {
+            return Err(
+                "template: error calling slice: can't slice a value of this type".to_owned(),
+            );
+        }
     };
     cut.ok_or_else(|| "template: error calling slice: index out of range".to_owned())
 }

@@ -249,7 +249,12 @@ fn part(rest: &mut &str, depth: usize) -> Result<Part, String> {
         return Ok(Part::Field(fields(word)?));
     }
     Ok(match word {
-        "" => return Err(parse_error(&format!("unexpected {:?}", rest.chars().next()))),
+        "" => {
+            return Err(parse_error(&format!(
+                "unexpected {:?}",
+                rest.chars().next()
+            )));
+        }
         "true" => Part::Is(true.into()),
         "false" => Part::Is(false.into()),
         "nil" => Part::Is(Value::Null),

@@ -108,7 +108,7 @@ impl Progress {
     /// Returns whether the service is a scheduled job that has not run yet.
     pub(super) fn awaits_first_run(&self) -> bool {
         let service = self.service.as_ref();
-        self.is_job() && service.is_some_and(|service| service.present_run().is_none())
+        self.is_job() && service.is_some_and(|service| service.current_run().is_none())
     }
 
     pub(super) fn is_job(&self) -> bool {
@@ -124,7 +124,7 @@ impl Progress {
         if self.removed {
             return Err(format!("service {} was removed", self.id));
         }
-        let run = self.service.as_ref().and_then(Service::present_run);
+        let run = self.service.as_ref().and_then(Service::current_run);
         if let Some(run) = run.filter(|run| run.state() == RunState::Failed) {
             let mut tasks = self.tasks.values().filter(|task| task.run == run.number);
             let why = tasks.find_map(|task| Some(task_error(task)).filter(|why| !why.is_empty()));
@@ -203,7 +203,8 @@ impl Progress {
         let total = wanted.unwrap_or(slots.len() as u64);
         if wanted.is_none() && total == 0 {
             // Do not wait: an eligible node may only join much later.
-            let text = "overall progress: no node is currently eligible for this service".to_owned();
+            let text =
+                "overall progress: no node is currently eligible for this service".to_owned();
             return View {
                 lines: vec![("overall".to_owned(), text)],
                 converged: true,
@@ -253,7 +254,7 @@ impl Progress {
     /// Returns the progress of a job's current run, in Docker's wording.
     fn view_of_job(&self, service: &Service) -> View {
         let spec = service.spec.clone().unwrap_or_default();
-        let Some(run) = service.present_run() else {
+        let Some(run) = service.current_run() else {
             let when = spec.schedule.as_ref().map(host::show);
             let text = format!("waiting for the first run: {}", when.unwrap_or_default());
             return View {

@@ -10,8 +10,7 @@ fn image() -> Value {
 
 fn made(given: Value) -> Result<Container, String> {
     let made = container("/web", &given, &image());
-    made.map(|new| new.container)
-        .map_err(|error| error.message)
+    made.map(|new| new.container).map_err(|error| error.message)
 }
 
 #[test]

@@ -26,7 +26,9 @@ pub async fn remove(req: ApiRequest) -> ApiResult {
     if text(network, "Name") == GATEWAY_BRIDGE {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
-            format!("{GATEWAY_BRIDGE} is the egress gateway of this node's tasks and cannot be removed"),
+            format!(
+                "{GATEWAY_BRIDGE} is the egress gateway of this node's tasks and cannot be removed"
+            ),
         ));
     }
     if text(network, "Scope") != "swarm" {

@@ -298,7 +298,10 @@ fn defaults_are_shown_on_request() {
     let task = &inspected["Spec"]["TaskTemplate"];
     assert_eq!(task["ContainerSpec"]["StopGracePeriod"], 10_000_000_000_i64);
     assert_eq!(task["RestartPolicy"]["Delay"], 5_000_000_000_i64);
-    assert_eq!(inspected["Spec"]["UpdateConfig"]["Monitor"], 5_000_000_000_i64);
+    assert_eq!(
+        inspected["Spec"]["UpdateConfig"]["Monitor"],
+        5_000_000_000_i64
+    );
     assert_eq!(
         inspected["Spec"]["EndpointSpec"]["Ports"][0]["Protocol"],
         PortProtocol::Tcp.word()

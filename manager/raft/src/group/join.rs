@@ -120,7 +120,9 @@ impl Group {
         };
         match self.propose_here(Command::new(&transaction), None).await {
             Ok(_) => Ok(()),
-            Err(LocalError::NotLeader(leader)) => Err(refused("this manager is not the leader", leader)),
+            Err(LocalError::NotLeader(leader)) => {
+                Err(refused("this manager is not the leader", leader))
+            }
             Err(LocalError::Failed(error)) => Err(Status::aborted(error.to_string())),
         }
     }

@@ -11,8 +11,8 @@ use swarm_store::{Leadership, Member};
 use tokio::time::Instant;
 
 use super::{Group, Progress};
+use crate::snapshot_policy::{AppliedTotals, IdleTimer, SnapshotThresholds};
 use crate::types::TypeConfig;
-use crate::snapshot_policy::{SnapshotThresholds, IdleTimer, AppliedTotals};
 
 impl Group {
     /// Publishes leadership changes and member addresses, triggers snapshots when they are due, and
@@ -60,7 +60,8 @@ impl Group {
                 .staggered(rank);
             // While the cluster is idle, the cost of a snapshot does not matter.
             if proportionate.is_due(last_snapshot, now)
-                || (idle_timer.is_idle(Instant::now(), last_snapshot, now, rank) && due.is_due(last_snapshot, now))
+                || (idle_timer.is_idle(Instant::now(), last_snapshot, now, rank)
+                    && due.is_due(last_snapshot, now))
             {
                 last_snapshot = now;
                 let _ = self.raft.trigger().snapshot().await;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::LeaveRequest;
 use swarm_store::{Member, MembershipError};
 use tonic::Status;
@@ -52,7 +52,11 @@ impl Group {
     }
 
     /// Adds the member as a learner, or updates its address. Returns whether it is already a voter.
-    pub(super) async fn ensure_learner(&self, id: u64, peer: &Peer) -> Result<bool, MembershipError> {
+    pub(super) async fn ensure_learner(
+        &self,
+        id: u64,
+        peer: &Peer,
+    ) -> Result<bool, MembershipError> {
         let _turn = self.membership_lock.acquire().await.map_err(failed)?;
         let metrics = self.leader_metrics()?;
         let here = BTreeMap::from([(id, peer.clone())]);
@@ -96,7 +100,7 @@ impl Group {
     /// Waits until the learner has replicated the log as of this call. Fails only if it makes no
     /// progress for [`RaftConfig::stall`](crate::RaftConfig::stall); there is no overall timeout.
     pub(super) async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
-        if Bug::VoterBeforeCaughtUp.is_back() {
+        if Bug::VoterBeforeCaughtUp.enabled() {
             return Ok(());
         }
         let target = self.leader_metrics()?.last_log_index;

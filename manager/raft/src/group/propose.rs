@@ -6,9 +6,9 @@ use futures::TryFutureExt as _;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResponse;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::TRANSACTION_MAX;
 use swarm_proto::level;
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::{ProposeRequest, Transaction};
 use swarm_store::ProposeError;
 use tonic::{Code, Status};
@@ -16,7 +16,7 @@ use tonic::{Code, Status};
 use super::responses::{LocalError, RemoteError};
 use super::{Backoff, Group};
 use crate::proposals::{PendingProposal, ProposalResult};
-use crate::timing::{COMMIT_MAX, RESULT_WAIT_MAX, LEADERLESS_MAX};
+use crate::timing::{COMMIT_MAX, LEADERLESS_MAX, RESULT_WAIT_MAX};
 use crate::transport::{Lane, leader_hint, was_not_executed};
 use crate::types::{Command, Outcome, TypeConfig};
 
@@ -93,7 +93,10 @@ impl Group {
             let proposed = self
                 .propose_here(command.clone(), here)
                 .map_err(RemoteError::from);
-            let (mut reason, mut leader) = match self.await_result(&mut pending_proposal, here, proposed).await {
+            let (mut reason, mut leader) = match self
+                .await_result(&mut pending_proposal, here, proposed)
+                .await
+            {
                 Ok(index) => return Ok(index),
                 Err(RemoteError::Failed(error)) => return Err(error),
                 Err(RemoteError::Denied(why)) => (why, None),
@@ -102,7 +105,10 @@ impl Group {
             while let Some(addr) = leader.take() {
                 let term = self.term_of(&addr);
                 let proposed = self.propose_at(&addr, &transaction, term);
-                match self.await_result(&mut pending_proposal, term, proposed).await {
+                match self
+                    .await_result(&mut pending_proposal, term, proposed)
+                    .await
+                {
                     Ok(index) => return Ok(index),
                     Err(RemoteError::Failed(error)) => return Err(error),
                     Err(RemoteError::Retry(why, hint)) => {
@@ -143,7 +149,7 @@ impl Group {
         term: Option<u64>,
         attempt: impl Future<Output = Result<u64, RemoteError<ProposeError>>>,
     ) -> Result<u64, RemoteError<ProposeError>> {
-        if Bug::RetriedUnknown.is_back() {
+        if Bug::RetriedUnknown.enabled() {
             // Retries without checking whether the proposal has been applied.
             return match attempt.await {
                 Err(RemoteError::Failed(ProposeError::Unknown(why))) => {

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::v1::{MembersRequest, ReadIndexRequest};
 use swarm_store::{Member, ReadError, State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::responses::{LocalError, RemoteError, member_from_proto, refused};
 use super::propose::retry_error;
+use super::responses::{LocalError, RemoteError, member_from_proto, refused};
 use super::{Backoff, Group};
 use crate::timing::{LEADERLESS_MAX, READ_MAX};
 use crate::transport::Lane;
@@ -62,7 +62,7 @@ impl Group {
     }
 
     pub(crate) async fn read(self: &Arc<Self>) -> Result<Arc<State>, ReadError> {
-        if Bug::OwnReplicaRead.is_back() {
+        if Bug::OwnReplicaRead.enabled() {
             return Ok(self.store.state());
         }
         let backoff = Backoff::new(LEADERLESS_MAX);
@@ -117,7 +117,10 @@ impl Group {
         }
     }
 
-    pub(super) async fn members_at(&self, addr: &str) -> Result<Vec<Member>, RemoteError<ReadError>> {
+    pub(super) async fn members_at(
+        &self,
+        addr: &str,
+    ) -> Result<Vec<Member>, RemoteError<ReadError>> {
         let call = async {
             let mut client = self.pool.client(addr, Lane::Requests)?;
             client.members(MembersRequest {}).await

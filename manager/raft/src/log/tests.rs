@@ -12,16 +12,16 @@ use openraft::vote::RaftLeaderIdExt as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 use proptest::prelude::*;
 use swarm_disk::SystemDisk;
-use swarm_disk::memory::{MemoryDisk, FaultInjector};
+use swarm_disk::memory::{FaultInjector, MemoryDisk};
 use swarm_identity::DataKey;
 use swarm_proto::v1::Transaction;
 use tempfile::TempDir;
 
 use super::*;
 use crate::snapshot::Snapshots;
+use crate::snapshot_policy::LogMeter;
 use crate::state_machine::StateMachine;
 use crate::types::Command;
-use crate::snapshot_policy::LogMeter;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId {

@@ -542,7 +542,11 @@ async fn a_newly_elected_leader_can_remove_its_dead_predecessor() {
 
 async fn expelled(node: &RaftNode) {
     let mut expelled = node.expelled();
-    let reason = within("learning of the removal", expelled.wait_for(Option::is_some)).await;
+    let reason = within(
+        "learning of the removal",
+        expelled.wait_for(Option::is_some),
+    )
+    .await;
     drop(reason.unwrap());
 }
 

@@ -52,7 +52,11 @@ async fn a_stalled_learner_is_removed() {
     let hosts = lab
         .cluster(1, |config| config.stall = Duration::from_millis(300))
         .await;
-    let refused = within("giving up", hosts[0].node().add_member(unreachable_member(&lab))).await;
+    let refused = within(
+        "giving up",
+        hosts[0].node().add_member(unreachable_member(&lab)),
+    )
+    .await;
     assert!(
         matches!(refused, Err(MembershipError::Failed(_))),
         "{refused:?}"

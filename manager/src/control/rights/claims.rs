@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use swarm_identity::Person;
-use swarm_identity::person::Need;
+use swarm_identity::Principal;
+use swarm_identity::principal::Permission;
 use swarm_proto::level::OWNERSHIP;
 use swarm_proto::v1::object::Object as Kind;
 use swarm_proto::v1::store_action::Action;
@@ -23,11 +23,11 @@ use super::volumes::Volumes;
 /// files a deployer changes. `is_undo`: the actions restore a stack's earlier specs.
 pub(in crate::control) fn record(
     state: &State,
-    principal: &Person,
+    principal: &Principal,
     actions: &mut Vec<StoreAction>,
     is_undo: bool,
 ) {
-    let is_admin = principal.has(Need::Admin);
+    let is_admin = principal.has(Permission::Admin);
     if !is_admin && state.feature_level() < OWNERSHIP {
         return;
     }

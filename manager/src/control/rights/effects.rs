@@ -39,7 +39,7 @@ impl<'a> Effects<'a> {
             let network = state.network(id)?;
             Some(format!("{} ({})", admin_network(network)?, network.name()))
         };
-        let privilege = privileges::over_node(task).map(str::to_owned);
+        let privilege = privileges::host_privilege(task).map(str::to_owned);
         let is_remote = |driver: &&LogDriver| {
             (driver.destination()).is_ok_and(|destination| destination.is_on_the_network())
         };

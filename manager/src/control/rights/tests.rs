@@ -22,14 +22,14 @@ fn of_stack(stack: &str) -> BTreeMap<String, String> {
 
 fn admin(fixture: &Fixture) -> Control {
     Control {
-        principal: Some(Arc::new(Person::admin("root"))),
+        principal: Some(Arc::new(Principal::admin("root"))),
         ..fixture.control.clone()
     }
 }
 
 /// Returns the API as a deployer limited to `stack`, or without limits if `stack` is empty.
 fn deployer(fixture: &Fixture, stack: &str) -> Control {
-    let mut principal = Person::admin("dan");
+    let mut principal = Principal::admin("dan");
     principal.rights.set_role(PersonRole::Deploy);
     principal.rights.labels = of_stack(stack);
     Control {

@@ -62,7 +62,11 @@ async fn refused(fixture: &Fixture, spec: ServiceSpec, code: Code, message: &str
     let before = fixture.objects();
     let status = fixture.create_service(spec).await.unwrap_err();
     assert_eq!((status.code(), status.message()), (code, message));
-    assert_eq!(fixture.objects(), before, "a rejected request changed the state");
+    assert_eq!(
+        fixture.objects(),
+        before,
+        "a rejected request changed the state"
+    );
 }
 
 #[tokio::test]

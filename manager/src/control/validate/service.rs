@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use swarm_proto::cron::CronSchedule;
 use swarm_proto::network::{SLOT_ADDRESSES, is_ipv6};
 use swarm_proto::template;
-use swarm_proto::timer::Timer;
 use swarm_proto::v1::{
     Annotations, ContainerSpec, Dependency, DependencyCondition, EndpointMode, EndpointSpec,
     FailureAction, JobSchedule, NetworkAttachmentConfig, Overlap, Placement, PortConfig,
@@ -104,7 +104,7 @@ fn schedule(spec: &ServiceSpec, schedule: &JobSchedule) -> Result<(), Invalid> {
     text::line("time zone", &schedule.time_zone)?;
     Overlap::try_from(schedule.overlap)
         .map_err(|_| Invalid::argument(format!("unknown overlap {}", schedule.overlap)))?;
-    let timer = Timer::parse(schedule).map_err(Invalid::argument)?;
+    let timer = CronSchedule::parse(schedule).map_err(Invalid::argument)?;
     // A schedule that fires at all also fires after this fixed time in 2023.
     if timer.after(Duration::from_secs(1_700_000_000)).is_none() {
         let message = format!("the schedule {} never fires", text::quoted(&schedule.cron));
@@ -154,7 +154,9 @@ fn task_spec(task: &TaskSpec, service: &Annotations) -> Result<(), Invalid> {
     for (kind, count) in &task.generic_resources {
         text::line("generic resource", kind)?;
         if kind.is_empty() || *count == 0 {
-            let message = format!("invalid generic resource {kind}={count}: expected KIND=COUNT, as in \"gpu=2\"");
+            let message = format!(
+                "invalid generic resource {kind}={count}: expected KIND=COUNT, as in \"gpu=2\""
+            );
             return Err(Invalid::argument(message));
         }
     }

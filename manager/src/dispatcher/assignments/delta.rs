@@ -22,7 +22,12 @@ pub(super) type IngressChange = (Option<NetworkId>, Option<NetworkId>);
 pub(super) type TaskChanges = BTreeMap<TaskId, TaskChange>;
 
 /// Merges a later change of a task into `changes`.
-pub(super) fn merge(changes: &mut TaskChanges, id: TaskId, old: &Option<Arc<Task>>, new: &Option<Arc<Task>>) {
+pub(super) fn merge(
+    changes: &mut TaskChanges,
+    id: TaskId,
+    old: &Option<Arc<Task>>,
+    new: &Option<Arc<Task>>,
+) {
     let known = changes.entry(id);
     let known = known.or_insert_with(|| (old.clone(), None));
     known.1.clone_from(new);

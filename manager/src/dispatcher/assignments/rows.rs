@@ -219,7 +219,10 @@ pub(super) fn table(state: &State, network: &NetworkId) -> Vec<AssignmentChange>
 }
 
 /// Returns the nodes that may have their own endpoint on the network: all, for the ingress network.
-pub(super) fn nodes_on<'a>(state: &'a State, network: &str) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+pub(super) fn nodes_on<'a>(
+    state: &'a State,
+    network: &str,
+) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
     let is_ingress = state.ingress_network() == Some(network);
     state.nodes().filter(move |_| is_ingress)
 }

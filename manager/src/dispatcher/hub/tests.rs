@@ -316,7 +316,12 @@ fn nodes_with_changed_tasks_go_first_without_starving_the_others() {
     push(
         &mut due,
         "b",
-        &[ChangeKind::Tables, ChangeKind::Own, ChangeKind::Own, ChangeKind::Tables],
+        &[
+            ChangeKind::Tables,
+            ChangeKind::Own,
+            ChangeKind::Own,
+            ChangeKind::Tables,
+        ],
     );
     push(&mut due, "c", &[ChangeKind::Own, ChangeKind::Tables]);
     assert_eq!(order(&mut due), "bcab");

@@ -53,7 +53,8 @@ impl Window {
             number: self.last,
             bytes,
         });
-        self.reservations.push_back((now, node_id.clone(), self.last));
+        self.reservations
+            .push_back((now, node_id.clone(), self.last));
     }
 
     pub(super) fn release_reservation(&mut self, reservation: &mut Option<Reservation>) {
@@ -74,6 +75,8 @@ impl Window {
 
     /// Returns when the oldest reservation expires.
     pub(super) fn next(&self) -> Option<Instant> {
-        self.reservations.front().map(|(reserved_at, ..)| *reserved_at + UPDATE_MAX)
+        self.reservations
+            .front()
+            .map(|(reserved_at, ..)| *reserved_at + UPDATE_MAX)
     }
 }

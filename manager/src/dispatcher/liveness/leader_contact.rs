@@ -49,7 +49,12 @@ impl ContactTracker {
 
     /// Classifies the contact after a failed report. `another_leads` is whether another manager is
     /// known to be the leader.
-    pub(super) fn leader_contact(&self, now: Instant, period: Duration, another_leads: bool) -> LeaderContact {
+    pub(super) fn leader_contact(
+        &self,
+        now: Instant,
+        period: Duration,
+        another_leads: bool,
+    ) -> LeaderContact {
         let (since, led) = self.accepted.unwrap_or((self.began, false));
         let exceeds = |periods: f64| now >= since + period.mul_f64(periods);
         // A leader that lost its quorum has already waited long enough before stepping down.

@@ -60,11 +60,17 @@ fn a_node_is_down_after_the_grace_period_and_ready_at_its_next_heartbeat() {
     assert_eq!(verdict.next, Some(start + 3 * SECOND));
     assert!(tracker.heartbeat("a".into(), 7, &by(), start + SECOND));
     let verdict = tracker.evaluate(&state, start + 3 * SECOND);
-    assert_eq!(changes(&verdict), [("b", NodeState::Down, HEARTBEAT_FAILURE)]);
+    assert_eq!(
+        changes(&verdict),
+        [("b", NodeState::Down, HEARTBEAT_FAILURE)]
+    );
     assert_eq!(verdict.next, Some(start + 4 * SECOND));
     assert_eq!(tracker.revision("a"), 7);
     let state = after(&state, &verdict);
-    assert_eq!(tracker.evaluate(&state, start + 3 * SECOND).observations, []);
+    assert_eq!(
+        tracker.evaluate(&state, start + 3 * SECOND).observations,
+        []
+    );
     assert!(
         tracker.heartbeat("b".into(), 0, &by(), start + 4 * SECOND),
         "news"
@@ -93,7 +99,10 @@ fn nodes_get_time_to_learn_a_shorter_period() {
     let end = changed + crate::timing::PERIOD_CHANGE_MAX;
     assert_eq!(verdict.next, Some(end));
     let verdict = tracker.evaluate(&fast, end);
-    assert_eq!(changes(&verdict), [("a", NodeState::Down, HEARTBEAT_FAILURE)]);
+    assert_eq!(
+        changes(&verdict),
+        [("a", NodeState::Down, HEARTBEAT_FAILURE)]
+    );
 }
 
 #[test]
@@ -122,9 +131,15 @@ fn a_new_leader_grants_a_grace_period_and_keeps_down_nodes_down() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
     assert_eq!(tracker.evaluate(&state, start).observations, []);
-    assert_eq!(tracker.evaluate(&state, start + 2 * SECOND).observations, []);
+    assert_eq!(
+        tracker.evaluate(&state, start + 2 * SECOND).observations,
+        []
+    );
     let verdict = tracker.evaluate(&state, start + 3 * SECOND);
-    assert_eq!(changes(&verdict), [("a", NodeState::Down, HEARTBEAT_FAILURE)]);
+    assert_eq!(
+        changes(&verdict),
+        [("a", NodeState::Down, HEARTBEAT_FAILURE)]
+    );
 }
 
 #[test]
@@ -141,12 +156,21 @@ fn a_long_leaderless_gap_extends_the_grace_by_the_reconnect_backoff() {
         let verdict = tracker.evaluate(&both, start + SECOND);
         assert_eq!(verdict.next, Some(start + 4 * SECOND));
         let verdict = tracker.evaluate(&both, start + 4 * SECOND);
-        assert_eq!(changes(&verdict), [("b", NodeState::Down, HEARTBEAT_FAILURE)]);
+        assert_eq!(
+            changes(&verdict),
+            [("b", NodeState::Down, HEARTBEAT_FAILURE)]
+        );
         let verdict = tracker.evaluate(&state, until);
-        assert_eq!(changes(&verdict), [("a", NodeState::Down, HEARTBEAT_FAILURE)]);
+        assert_eq!(
+            changes(&verdict),
+            [("a", NodeState::Down, HEARTBEAT_FAILURE)]
+        );
     }
     let mut tracker = Tracker::after(Some(2 * SECOND), 3 * SECOND);
-    assert_eq!(tracker.evaluate(&state, start).next, Some(start + 3 * SECOND));
+    assert_eq!(
+        tracker.evaluate(&state, start).next,
+        Some(start + 3 * SECOND)
+    );
 }
 
 #[test]
@@ -155,7 +179,14 @@ fn lost_leader_contact_is_detected_in_time_for_agents_to_reconnect() {
     let mut contact = ContactTracker::new(start);
     let at = |seconds: f64| start + SECOND.mul_f64(seconds);
     let seen = [1.0, 2.0, 3.0].map(|after| contact.leader_contact(at(after), SECOND, false));
-    assert_eq!(seen, [LeaderContact::Connected, LeaderContact::Uncertain, LeaderContact::Lost]);
+    assert_eq!(
+        seen,
+        [
+            LeaderContact::Connected,
+            LeaderContact::Uncertain,
+            LeaderContact::Lost
+        ]
+    );
     contact.accepted(at(3.0), false);
     assert_eq!(contact.gap(at(4.0)), Some(SECOND));
     let seen = [4.4, 4.5, 5.4, 5.5].map(|after| contact.leader_contact(at(after), SECOND, true));
@@ -168,7 +199,10 @@ fn lost_leader_contact_is_detected_in_time_for_agents_to_reconnect() {
     assert!(SECOND.mul_f64(LOST_AFTER) + late + SECOND < grace(SECOND) + failover_grace(SECOND));
     // This manager was the leader and lost its quorum.
     contact.accepted(at(5.0), true);
-    assert_eq!(contact.leader_contact(at(5.0), SECOND, true), LeaderContact::Connected);
+    assert_eq!(
+        contact.leader_contact(at(5.0), SECOND, true),
+        LeaderContact::Connected
+    );
     assert_eq!(contact.leader_contact(at(5.0), SECOND, false), uncertain);
     assert_eq!(contact.leader_contact(at(7.5), SECOND, false), lost);
 }
@@ -184,7 +218,10 @@ fn a_stalled_leader_grants_a_new_grace_period() {
     assert_eq!(verdict.observations, []);
     assert_eq!(verdict.next, Some(start + 63 * SECOND));
     let verdict = tracker.evaluate(&state, start + 63 * SECOND);
-    assert_eq!(changes(&verdict), [("a", NodeState::Down, HEARTBEAT_FAILURE)]);
+    assert_eq!(
+        changes(&verdict),
+        [("a", NodeState::Down, HEARTBEAT_FAILURE)]
+    );
 }
 
 /// Returns a state with three managers and two workers.

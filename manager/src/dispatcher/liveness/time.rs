@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use swarm_proto::bug_injection::{self, Bug};
 use swarm_proto::defaults::{
     HEARTBEAT, HEARTBEATS_MISSED, SESSION_PROBE_INTERVAL, SESSION_PROBE_TIMEOUT,
 };
-use swarm_proto::museum::{self, Bug};
 use swarm_store::State;
 
 use crate::clock::span;
@@ -25,8 +25,8 @@ pub fn heartbeat_period(state: &State) -> Duration {
 
 /// Returns the time by which heartbeats are measured.
 pub(super) fn now() -> Instant {
-    match Bug::LeaseByWallClock.is_back() {
-        true => museum::by_wall_clock(),
+    match Bug::LeaseByWallClock.enabled() {
+        true => bug_injection::by_wall_clock(),
         false => Instant::now(),
     }
 }

@@ -274,10 +274,7 @@ impl Tracker {
             self.managers.entry(NodeId::from(&node.id)).or_insert(now);
         }
         let timeout = period.mul_f64(UNCERTAIN_AFTER);
-        let silent = self
-            .managers
-            .iter()
-            .filter(|(_, at)| now >= **at + timeout);
+        let silent = self.managers.iter().filter(|(_, at)| now >= **at + timeout);
         silent.map(|(id, _)| id.clone()).collect()
     }
 }

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status};
 
-use super::session::{Agent, TIMEOUT, Served};
+use super::session::{Agent, Served, TIMEOUT};
 
 /// Starts a cluster with the manager m1 and the workers w1 and w2.
 async fn served() -> Served {
@@ -36,7 +36,9 @@ async fn agent(served: &Served, node: &str) -> Agent {
     let register = Register {
         description: Some(description),
     };
-    agent.send_message(agent_message::Message::Register(register)).await;
+    agent
+        .send_message(agent_message::Message::Register(register))
+        .await;
     let welcome = agent.next().await;
     assert!(matches!(welcome, manager_message::Message::Registered(_)));
     agent
@@ -192,7 +194,10 @@ async fn errors_name_the_missing_or_unreachable_node() {
     );
     let late = requested(&mut w1).await;
     let late = open(&served, "w1", late, "").await;
-    assert_eq!(late.expect_err("the request has timed out").code(), Code::NotFound);
+    assert_eq!(
+        late.expect_err("the request has timed out").code(),
+        Code::NotFound
+    );
 
     drop(w1);
     // The session stays registered until the manager notices the disconnect.

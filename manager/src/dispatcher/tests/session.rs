@@ -387,7 +387,10 @@ async fn an_agent_gets_its_set_and_then_every_change_to_it() {
     w2.report(7, "t2", TaskState::Running).await;
     let ready = w1.assignments().await;
     assert_eq!(ready.applies_to, change.results_in);
-    assert_eq!(summary(&ready), ["endpoint t2 10.1.0.4/24 at 192.0.2.7 ready"]);
+    assert_eq!(
+        summary(&ready),
+        ["endpoint t2 10.1.0.4/24 at 192.0.2.7 ready"]
+    );
     let (mut acknowledged, mut row) = (None, None);
     while acknowledged.is_none() || row.is_none() {
         match w2.next().await {
@@ -621,7 +624,8 @@ async fn a_node_without_heartbeats_is_down_until_they_resume() {
         .await;
     w1.send_message(agent_message::Message::Ack(AssignmentsAck { revision: 41 }))
         .await;
-    w1.send_message(agent_message::Message::Goodbye(Goodbye {})).await;
+    w1.send_message(agent_message::Message::Goodbye(Goodbye {}))
+        .await;
     served
         .until(|state| is(state, "w1", NodeState::Down, "left"))
         .await;

@@ -114,10 +114,7 @@ impl Ipam {
         let ipam = network.spec.as_ref().and_then(|spec| spec.ipam.clone());
         let ipam = ipam.unwrap_or_default();
         if !matches!(ipam.driver.as_str(), "" | "default") {
-            let message = format!(
-                "unsupported IPAM driver {}: use \"default\"",
-                ipam.driver
-            );
+            let message = format!("unsupported IPAM driver {}: use \"default\"", ipam.driver);
             return Err(reject(Code::Invalid, message));
         }
         let mut wanted = ipam.configs;
@@ -188,7 +185,10 @@ impl Ipam {
             let (pool, _) = Pool::new(subnet, &config)?;
             let overlaps = !network.removing && self.first_overlap(subnet).is_some();
             if overlaps || !self.vnis.take(state.vni.into()) {
-                let message = format!("network {} has a subnet or VNI that another network uses", network.id);
+                let message = format!(
+                    "network {} has a subnet or VNI that another network uses",
+                    network.id
+                );
                 return Err(reject(Code::Invalid, message));
             }
             if !network.removing {
@@ -427,7 +427,8 @@ pub(crate) fn address_pools(cluster: Option<&Cluster>) -> Result<Vec<IpNet>, Rej
         match pool.addr().is_ipv4() && pool.prefix_len() <= prefix && prefix <= 29 {
             true => Ok(pool),
             false => {
-                let message = format!("no /{prefix} subnet can be allocated from address pool {pool}");
+                let message =
+                    format!("no /{prefix} subnet can be allocated from address pool {pool}");
                 Err(reject(Code::Invalid, message))
             }
         }

@@ -80,7 +80,11 @@ impl Draft {
 
     /// Allocates an address on each of the task's networks and makes the task PENDING. Changes
     /// nothing on error.
-    pub(crate) fn allocate_task(&mut self, task: &mut Task, has_waited: bool) -> Result<(), Exhausted> {
+    pub(crate) fn allocate_task(
+        &mut self,
+        task: &mut Task,
+        has_waited: bool,
+    ) -> Result<(), Exhausted> {
         let mut attachments = Vec::new();
         let wanted = task.spec.as_ref().map_or(&[][..], |spec| &spec.networks);
         let service = self.state.service(&task.service_id);

@@ -149,7 +149,10 @@ impl Draft {
         for kind in [ObjectKind::Secret, ObjectKind::Config] {
             for file in files_of(container, kind) {
                 let had = |service: &Service| {
-                    let history = service.history.iter().map(|revision| revision.spec.as_ref());
+                    let history = service
+                        .history
+                        .iter()
+                        .map(|revision| revision.spec.as_ref());
                     let mut specs = [service.spec.as_ref(), service.previous_spec.as_ref()]
                         .into_iter()
                         .chain(history);

@@ -129,7 +129,11 @@ impl Kind for Network {
         restored.map_err(|rejection| rejection.message)?;
         let nodes: Vec<_> = state.nodes().filter(|node| is_on(node, &self.id)).collect();
         for node in nodes.into_iter().cloned().collect::<Vec<_>>() {
-            for address in node.ingress.iter().flat_map(|attachment| &attachment.addresses) {
+            for address in node
+                .ingress
+                .iter()
+                .flat_map(|attachment| &attachment.addresses)
+            {
                 state.restore_address("node", &node.id, &self.id, address)?;
             }
         }

@@ -29,7 +29,10 @@ impl Kind for Node {
         strip_observations(&mut self);
         let raft_id = |node: &Self| node.manager_status.as_ref().map(|status| status.raft_id);
         if self.manager_status.is_some() && raft_id(&self) != raft_id(&old) {
-            let message = format!("the raft ID of node {} is assigned by the cluster and cannot be set", self.id);
+            let message = format!(
+                "the raft ID of node {} is assigned by the cluster and cannot be set",
+                self.id
+            );
             return Err(reject(Code::Invalid, message));
         }
         let keeps_certificates = self.role == old.role || draft.state.has_unversioned_manager();

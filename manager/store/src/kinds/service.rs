@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use prost_types::Timestamp;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::defaults::{REVISIONS, REVISIONS_BYTES};
-use swarm_proto::museum::Bug;
 use swarm_proto::v1::rejection::Code;
 use swarm_proto::v1::{
     Endpoint, ObjectKind, Rejection, Service, ServiceRevision, ServiceSpec, service_mode,
@@ -15,7 +15,7 @@ use swarm_proto::{ServiceId, Shared};
 use crate::allocator::Waiter;
 use crate::draft::addresses::{networks_of_service, slot_addresses};
 use crate::draft::{Draft, Kind};
-use crate::index::{remove_from_index, add_to_index};
+use crate::index::{add_to_index, remove_from_index};
 use crate::objects::after;
 use crate::rejection::reject;
 use crate::state::State;
@@ -118,7 +118,7 @@ impl Kind for Service {
 
     fn restore(self: Arc<Self>, state: &mut State) -> Result<(), String> {
         let vips = (self.endpoint.iter()).flat_map(|endpoint| &endpoint.virtual_ips);
-        for vip in vips.filter(|_| !Bug::RestoreForgets.is_back()) {
+        for vip in vips.filter(|_| !Bug::RestoreForgets.enabled()) {
             state.restore_address("service", &self.id, &vip.network_id, &vip.addr)?;
         }
         for (network, address, slot) in slot_addresses(&self) {

@@ -99,7 +99,9 @@ impl State {
 
 /// Returns the number of the stack's last deployment, or 0 if it has none.
 fn last_revision(state: &State, stack: &str) -> u64 {
-    let of_stack = state.stack_revisions().filter(|revision| revision.stack == stack);
+    let of_stack = state
+        .stack_revisions()
+        .filter(|revision| revision.stack == stack);
     of_stack.map(|revision| revision.number).max().unwrap_or(0)
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use imbl::OrdSet;
-use swarm_proto::museum::Bug;
+use swarm_proto::bug_injection::Bug;
 use swarm_proto::network::is_ipv6;
 use swarm_proto::task_state::{is_terminal, may_advance};
 use swarm_proto::v1::rejection::Code;
@@ -17,7 +17,7 @@ use super::service::{endpoint_of, ingress_of};
 use crate::allocator::{Exhausted, Waiter};
 use crate::draft::addresses::wants_addresses;
 use crate::draft::{Draft, Kind};
-use crate::index::{remove_from_index, add_to_index};
+use crate::index::{add_to_index, remove_from_index};
 use crate::objects::after;
 use crate::rejection::{not_found, reject};
 use crate::state::State;
@@ -171,7 +171,9 @@ impl Kind for Task {
                     };
                     let meant = task.desired_state <= TaskState::Running as i32;
                     (meant && rest == slot_name)
-                        || rest.strip_prefix(&slot_name).and_then(|r| r.strip_prefix('.'))
+                        || rest
+                            .strip_prefix(&slot_name)
+                            .and_then(|r| r.strip_prefix('.'))
                             == Some(task.id.as_str())
                 })
             })
@@ -293,12 +295,13 @@ impl Draft {
     }
 
     fn assign_task(&mut self, decided: &TaskAssignment) {
-        let Ok(old) = self.get_checked::<Task>(&decided.task_id, Some(decided.expected_version)) else {
+        let Ok(old) = self.get_checked::<Task>(&decided.task_id, Some(decided.expected_version))
+        else {
             return;
         };
         let free = old.node_id.is_empty() || old.node_id == decided.node_id;
         let pending = old.state() == TaskState::Pending;
-        let (free, pending) = match Bug::PlacedTwice.is_back() {
+        let (free, pending) = match Bug::PlacedTwice.enabled() {
             true => (true, pending || old.state() == TaskState::Assigned),
             false => (free, pending),
         };
@@ -332,7 +335,7 @@ impl Draft {
             || (current == reported.state()
                 && !is_terminal(current)
                 && is_newer_report(old.status.as_ref(), reported));
-        let taken = taken || (Bug::StateGoesBack.is_back() && current != reported.state());
+        let taken = taken || (Bug::StateGoesBack.enabled() && current != reported.state());
         if taken {
             let runs = reported.state() == TaskState::Running;
             self.put(Task {
@@ -382,7 +385,7 @@ pub(super) fn networks_of_task(task: &Task) -> impl Iterator<Item = &str> {
 
 /// Returns whether the task holds its addresses. They are released when it terminates.
 pub(crate) fn holds_addresses(task: &Task) -> bool {
-    if Bug::ReleasedEarly.is_back() && task.desired_state > TaskState::Running as i32 {
+    if Bug::ReleasedEarly.enabled() && task.desired_state > TaskState::Running as i32 {
         return false;
     }
     !task.networks.is_empty() && !is_terminal(task.state())

@@ -221,7 +221,10 @@ fn gateway_and_range_must_lie_in_the_subnet() {
         ),
     ];
     for (gateway, range, message) in refused {
-        assert_eq!(try_with(gateway, range).expect_err("refused").message, message);
+        assert_eq!(
+            try_with(gateway, range).expect_err("refused").message,
+            message
+        );
     }
 }
 

@@ -324,7 +324,11 @@ fn check_ports(state: &State) {
                 .any(|port| port.publish_mode() == PublishMode::Ingress)
         );
         assert!(service.history.len() <= REVISIONS);
-        let numbers: Vec<u64> = service.history.iter().map(|revision| revision.number).collect();
+        let numbers: Vec<u64> = service
+            .history
+            .iter()
+            .map(|revision| revision.number)
+            .collect();
         assert!(numbers.is_sorted() && numbers.last().is_none_or(|last| *last < service.revision));
     }
     assert_eq!(state.publishes(), !open.is_empty());
@@ -408,7 +412,11 @@ fn check_waiting(state: &State) {
     for task in state.tasks() {
         let wanted = task.spec.as_ref().map_or(0, |spec| spec.networks.len());
         // The task may also have an ingress attachment.
-        let published = task.networks.iter().filter(|attachment| attachment.ingress).count();
+        let published = task
+            .networks
+            .iter()
+            .filter(|attachment| attachment.ingress)
+            .count();
         assert!(published <= 1);
         let wanted = wanted + published;
         match task.state() {

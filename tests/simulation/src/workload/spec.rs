@@ -146,7 +146,10 @@ impl Client {
         let live = live.filter(|(_, owned)| !owned.maybe_removed && owned.known != 0);
         let live: Vec<String> = live.map(|(name, _)| name.clone()).collect();
         let small = |name: &&String| self.networks[*name].replicas_max.is_some();
-        let crowded = live.iter().find(small).filter(|_| self.prefers_small_network);
+        let crowded = live
+            .iter()
+            .find(small)
+            .filter(|_| self.prefers_small_network);
         if self.rng.once_in(4) {
             return (Vec::new(), 6);
         }

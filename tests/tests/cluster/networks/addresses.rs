@@ -126,7 +126,7 @@ fn services_are_on_a_link_of_their_nodes_or_on_a_bridge_within_each() -> Result<
         "service create -d --name lost --network nowhere {} sleep 1000",
         busybox()
     ))?;
-    cluster.says("why lost", "no link eth9")?;
+    cluster.says("why lost", "no interface eth9")?;
 
     cluster.typed("network create -d bridge --scope swarm within")?;
     for (name, host) in [("c", "h1"), ("d", "h1"), ("e", "h2")] {

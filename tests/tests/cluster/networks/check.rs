@@ -34,7 +34,7 @@ fn named(cluster: &Cluster, hop: &str, cause: &str) -> Result<()> {
 fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
     let cluster = web_and_db("")?;
     cluster.server("thief", "h1", "--network net")?;
-    cluster.refuses("net check web db:82", "nothing listens at port 82")?;
+    cluster.refuses("net check web db:82", "nothing listens on port 82")?;
     for (service, fault, undo, hop, cause) in [
         (
             "thief",
@@ -48,14 +48,14 @@ fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
             "ip neighbour replace 10.77.0.5 lladdr 02:00:00:00:00:01 dev eth0",
             "ip neighbour del 10.77.0.5 dev eth0",
             "address on h1",
-            "somebody else has answered",
+            "wrong or spoofed ARP entry",
         ),
         (
             "web",
             "ip route add 10.77.0.5 dev eth1",
             "ip route del 10.77.0.5",
             "route on h1",
-            "another link",
+            "through an interface other than",
         ),
         (
             "db",
@@ -83,7 +83,7 @@ fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
             "iptables-nft -A INPUT -p tcp -j DROP",
             "iptables-nft -F",
             "probe on h1",
-            "answers a ping, and no connection",
+            "responds to ping, but connecting",
         ),
     ] {
         cluster.inside(service, fault)?;
@@ -108,9 +108,9 @@ fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
         ensure!(cluster.typed(CHECK)?.contains(cause));
     }
     cluster.inside("web", "nft flush ruleset")?;
-    cluster.says(CHECK, "Mended at balancer on h1")?;
+    cluster.says(CHECK, "Repaired at balancer on h1")?;
     signal_helper(&cluster, "h1", "names", "STOP")?;
-    named(&cluster, "Broken at name on h1", "does not answer")?;
+    named(&cluster, "Broken at name on h1", "does not respond")?;
     cluster.reaches("web", "db")
 }
 
@@ -119,7 +119,7 @@ fn a_path_that_is_broken_is_in_the_status_within_ten_seconds() -> Result<()> {
     let cluster = web_and_db("")?;
     firewall(&cluster, "h2", "udp dport 4789")?;
     let begin = Instant::now();
-    let told = cluster.says("status", "does not answer at UDP port 4789")?;
+    let told = cluster.says("status", "does not respond on UDP port 4789")?;
     ensure!(
         begin.elapsed() < Duration::from_secs(10),
         "after {:?}",
@@ -156,7 +156,7 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
         let mtu = passes - overhead;
         cluster.says(
             CHECK,
-            &format!("Mended at mtu on h1: packets of more than {mtu} bytes"),
+            &format!("Repaired at mtu on h1: packets of more than {mtu} bytes"),
         )?;
         cluster.inside(
             "web",

@@ -36,7 +36,7 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
         // Without its route a container does not fall back on its way out.
         cluster.inside("a", "ip route del 10.0.0.0/24 dev eth0; bash -c 'echo page-of-a >/dev/udp/10.0.0.5/9' || true; ip route add 10.0.0.0/24 dev eth0")?;
         if cluster
-            .says("net check a b", "has heard")?
+            .says("net check a b", "completed a handshake with")?
             .contains("helper process")
         {
             signal_helper(&cluster, "h1", "tunnel", "STOP")?;
@@ -123,7 +123,7 @@ fn a_node_behind_nat_takes_part_and_a_closed_port_is_named() -> Result<()> {
     ensure!(refused.to_string().contains("refused"), "{refused}");
     firewall(&cluster, "h1", "")?;
     cluster.reaches("a", "b")?;
-    cluster.says("net check a b", "has heard h2 at 172.30.99.254:")?;
+    cluster.says("net check a b", "completed a handshake with h2 at 172.30.99.254:")?;
     ensure!(cluster.in_switch("curl -sSm 5 172.30.99.1:8080")? == "page-of-b\n");
     let old = keys(&cluster)?;
     cluster.typed("network update --rotate-keys sealed")?;

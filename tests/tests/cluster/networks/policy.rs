@@ -95,7 +95,7 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
     cluster.typed("net check web db:80")?;
 
     cluster.inside("db", "nft insert rule ip swarm-policy callers accept")?;
-    cluster.says("net check web db:80", "Mended at policy")?;
+    cluster.says("net check web db:80", "Repaired at policy")?;
     closed(&cluster, "near", &db[0])?;
 
     // A task that waits for its turn in an update keeps its rights.

@@ -49,7 +49,7 @@ fn the_root_is_rotated_while_people_are_served() -> Result<()> {
     sh(
         &cluster,
         "h1",
-        "swarm ca --rotate --detach; swarm status | grep 'rotation of the root waits'",
+        "swarm ca --rotate --detach; swarm status | grep 'root CA rotation is waiting'",
     )?;
     ensure!(sh(&cluster, "h1", "swarm ca")? == first);
     cluster.start("h4")?;
@@ -74,7 +74,7 @@ fn the_root_is_rotated_while_people_are_served() -> Result<()> {
         &cluster,
         "h2",
         &format!("{own} other.key"),
-        "does not verify",
+        "fail verification",
     )?;
     sh(&cluster, "h2", &format!("{own} own.key | cmp - own.pem"))?;
     let bob = person(&cluster, "bob", "")?;

@@ -43,7 +43,7 @@ fn a_node_is_drained_and_filled_again_and_no_request_fails() -> Result<()> {
         &cluster,
         "h1",
         "swarm node drain --wait --timeout 5s h1",
-        "client.1: runs on",
+        "client.1: stays because its replacement cannot start",
     )?;
     served.no_request_failed(&cluster)
 }
@@ -141,7 +141,7 @@ fn a_task_that_cannot_leave_runs_on_and_all_say_so() -> Result<()> {
         &cluster,
         "h1",
         "swarm node drain --wait --timeout 3s h1",
-        "db.1: runs on",
+        "db.1: stays because its replacement cannot start",
     )?;
-    sh(&cluster, "h1", "swarm status | grep 'db: 1 of 1 run'").map(drop)
+    sh(&cluster, "h1", "swarm status | grep 'db: 1 of 1 running'").map(drop)
 }

@@ -22,7 +22,7 @@ fn a_survivor_goes_on_alone_and_the_old_majority_comes_back_as_workers() -> Resu
     refused(&cluster, "h1", "swarm recover --yes", "has a quorum")?;
     cluster.kill("h2")?;
     cluster.kill("h3")?;
-    refused(&cluster, "h1", "swarm recover", "not reached")?;
+    refused(&cluster, "h1", "swarm recover", "unreachable: ")?;
     sh(
         &cluster,
         "h1",
@@ -39,7 +39,7 @@ fn a_survivor_goes_on_alone_and_the_old_majority_comes_back_as_workers() -> Resu
     soon(
         &cluster,
         "h4",
-        "swarm info | grep 'no manager has a session'",
+        "swarm info | grep 'not connected to any manager'",
     )?;
     // One of them is to be a manager again before it knows of anything.
     cluster.start("h1")?;
@@ -92,14 +92,14 @@ fn thirty_tasks_are_adopted_from_their_agents() -> Result<()> {
         "h4",
         "swarm recover --from-agents | grep -- --accept",
     )?;
-    refused(&cluster, "h2", &accept, "this node has a manager")?;
+    refused(&cluster, "h2", &accept, "this node is connected to the manager")?;
     destroy_disk(&mut cluster, "h1")?;
     soon(&cluster, "h2", &accept)?;
     refused(
         &cluster,
         "h4",
         "swarm recover --finish",
-        "not accepted yet by h3",
+        "not yet been accepted by h3",
     )?;
     refused(
         &cluster,
@@ -192,12 +192,12 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
         swarm service create -q --name web --replicas 3 --network net --secret key --mount source=data,target=/data -p 80 nginx
         swarm backup {dir}/file; [ $(grep -c hunter2 {dir}/file) = 0 ]; swarm backup --every 1s /proc/none"))?;
     let facts = sh(&cluster, "h1", FACTS)?;
-    soon(&cluster, "h1", "swarm status | grep 'no backup is written'")?;
+    soon(&cluster, "h1", "swarm status | grep 'scheduled backup failed'")?;
     refused(
         &cluster,
         "h1",
         "echo x >/etc/swarm/mine; swarm backup /etc/swarm/mine",
-        "is no backup",
+        "is not a backup",
     )?;
     sh(
         &cluster,
@@ -273,7 +273,7 @@ fn a_manager_comes_back_at_another_address() -> Result<()> {
         &cluster,
         "h1",
         "swarm dashboard --listen 0.0.0.0:2378; swarm node set-address 172.30.99.11:2378",
-        "cannot listen at",
+        "cannot listen on",
     )?;
     sh(&cluster, "h1", "swarm node set-address 172.30.99.11:2400")?;
     soon(

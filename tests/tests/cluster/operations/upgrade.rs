@@ -71,7 +71,7 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
     flawed(&cluster, "[ $(hostname) != h1 ] || exit 3")?;
     let said = sh(&cluster, "h1", &format!("! {UPGRADE} 2>&1"))?;
     ensure!(
-        ["h2: upgraded", "exit status: 3", "is rolled back"]
+        ["h2: upgraded", "exit status: 3", "was rolled back"]
             .iter()
             .all(|part| said.contains(part)),
         "{said}"
@@ -83,7 +83,7 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
         &cluster,
         "h1",
         &format!("{UPGRADE} --timeout 2s"),
-        "is rolled back",
+        "was rolled back",
     )?;
     served.nobody_noticed(&cluster)?;
     // It answers, and lets no packet of the overlay in.
@@ -95,7 +95,7 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
         &cluster,
         "h1",
         &format!("{UPGRADE} --timeout 15s"),
-        "fails its probe: on h",
+        "failed its health check: on h",
     )?;
     ensure!(sh(&cluster, "h2", recorded)?.is_empty());
     Ok(())
@@ -113,7 +113,7 @@ fn a_closed_connection_does_not_end_a_swarmd_that_changes_its_build() -> Result<
         &format!(
             "while kill -PIPE {pid}; do :; done >/dev/null 2>&1 &
         trap \"kill $!\" EXIT
-        timeout 60 {UPGRADE} 2>&1 | grep 'is rolled back'"
+        timeout 60 {UPGRADE} 2>&1 | grep 'was rolled back'"
         ),
     )
     .map(drop)

@@ -21,7 +21,9 @@ use crate::network::config::DataplaneConfig;
 use crate::network::dns::handover;
 use crate::network::dns::wire::{self, Reply, Request, VERSION};
 use crate::process::Handle;
-use crate::timing::{NAMES_ADOPT_MAX, NAMES_MAX, NAMES_RETRY, NAMES_RETRY_MAX};
+use crate::timing::{
+    DNS_ADOPT_TIMEOUT, DNS_PROCESS_TIMEOUT, DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX,
+};
 
 /// The state of the supervisor loop.
 pub(super) struct Supervisor {
@@ -57,7 +59,11 @@ impl Connection {
     async fn end(mut self) {
         kill_server(self.process.as_ref());
         // The connection closes when the process exits.
-        let _ = timeout(NAMES_MAX, wire::receive::<Reply>(&mut self.stream)).await;
+        let _ = timeout(
+            DNS_PROCESS_TIMEOUT,
+            wire::receive::<Reply>(&mut self.stream),
+        )
+        .await;
     }
 }
 
@@ -94,10 +100,10 @@ impl Supervisor {
                             wanted = !self.desired.lock().sandboxes.is_empty();
                             // Restart at once, because containers have no DNS meanwhile. Back off
                             // only if the server keeps crashing.
-                            backoff = if since.elapsed() > NAMES_RETRY_MAX {
+                            backoff = if since.elapsed() > DNS_RESTART_DELAY_MAX {
                                 Duration::ZERO
                             } else {
-                                (backoff * 2).clamp(NAMES_RETRY, NAMES_RETRY_MAX)
+                                (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX)
                             };
                             if wanted {
                                 tracing::warn!("the DNS server exited");
@@ -111,7 +117,7 @@ impl Supervisor {
                     }
                 }
                 Err(error) => {
-                    backoff = (backoff * 2).clamp(NAMES_RETRY, NAMES_RETRY_MAX);
+                    backoff = (backoff * 2).clamp(DNS_RESTART_DELAY, DNS_RESTART_DELAY_MAX);
                     tracing::warn!(%error, "cannot connect to the DNS server");
                     if let Some(job) = pending.take() {
                         let _ = job.done.send(Err(error.to_string()));
@@ -122,7 +128,11 @@ impl Supervisor {
     }
 
     /// Serves jobs until the connection ends.
-    async fn serve_jobs(&mut self, mut connection: Connection, pending: &mut Option<Job>) -> Disconnect {
+    async fn serve_jobs(
+        &mut self,
+        mut connection: Connection,
+        pending: &mut Option<Job>,
+    ) -> Disconnect {
         loop {
             let needed = self.old_server_needed_for();
             if connection.is_other_version && needed.is_none() {
@@ -176,7 +186,11 @@ impl Supervisor {
             }
             if matches!(job.subject, Subject::End) {
                 // Wait for the exit: until then the server owns the socket file.
-                let _ = timeout(NAMES_MAX, wire::receive::<Reply>(&mut connection.stream)).await;
+                let _ = timeout(
+                    DNS_PROCESS_TIMEOUT,
+                    wire::receive::<Reply>(&mut connection.stream),
+                )
+                .await;
                 let _ = job.done.send(result);
                 return Disconnect::Lost;
             }
@@ -200,7 +214,7 @@ impl Supervisor {
             return awaits_tables.then_some(Duration::MAX);
         }
         // A node outside a swarm never gets a task list, so limit the wait.
-        NAMES_ADOPT_MAX.checked_sub(self.started.elapsed())
+        DNS_ADOPT_TIMEOUT.checked_sub(self.started.elapsed())
     }
 
     fn requests(&self, subject: &Subject) -> Vec<Request> {
@@ -340,7 +354,9 @@ impl Supervisor {
                 process,
                 is_other_version: false,
             }),
-            Ok(other) => Err(io::Error::other(format!("unexpected handshake reply {other:?}"))),
+            Ok(other) => Err(io::Error::other(format!(
+                "unexpected handshake reply {other:?}"
+            ))),
             Err(error) => {
                 kill_server(process.as_ref());
                 Err(error)
@@ -372,7 +388,7 @@ async fn ended(stream: &UnixStream) {
 }
 
 async fn exchange(stream: &mut UnixStream, request: &Request) -> io::Result<Reply> {
-    timeout(NAMES_MAX, async {
+    timeout(DNS_PROCESS_TIMEOUT, async {
         wire::send(stream, request).await?;
         wire::receive(stream)
             .await?

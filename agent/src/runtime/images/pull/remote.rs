@@ -8,9 +8,9 @@ use swarm_proto::image::ImageRef;
 use super::manifest::{Descriptor, FetchedImage, Manifest, parse_manifest};
 use super::truncated;
 use crate::runtime::RuntimeError;
-use crate::runtime::images::service::ProgressSender;
 use crate::runtime::images::platform::Platforms;
 use crate::runtime::images::registry::{MANIFEST_MAX, RegistryError, Repository};
+use crate::runtime::images::service::ProgressSender;
 use crate::runtime::images::store::{digest_of, parse_digest};
 
 /// The connection to a registry or mirror for pulling one image.
@@ -30,7 +30,10 @@ pub(super) struct Remote<'a> {
 impl Remote<'_> {
     /// Fetches the manifest with `digest`, or else the one that the reference names. Returns it
     /// with its verified digest.
-    pub(super) async fn manifest(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+    pub(super) async fn manifest(
+        &self,
+        digest: Option<&str>,
+    ) -> Result<(Vec<u8>, String), RegistryError> {
         let wanted = digest.or(self.reference.digest());
         let which = wanted.or(self.reference.tag()).unwrap_or("latest");
         let body = self.repository.manifest(which).await?;
@@ -89,7 +92,11 @@ impl Remote<'_> {
         })
     }
 
-    pub(super) fn platform_mismatch(&self, machine: &Platforms, others: BTreeSet<String>) -> RuntimeError {
+    pub(super) fn platform_mismatch(
+        &self,
+        machine: &Platforms,
+        others: BTreeSet<String>,
+    ) -> RuntimeError {
         let others: Vec<String> = others.into_iter().collect();
         let others = match others.as_slice() {
             [] => String::new(),

@@ -8,7 +8,11 @@ use super::{RESPONSE_MAX, RegistryError, Repository, failure, read};
 
 impl Repository<'_> {
     /// Builds the `Authorization` header that satisfies the challenge in a 401 response.
-    pub(super) async fn authorize(&self, from: &Url, response: &Response) -> Result<HeaderValue, RegistryError> {
+    pub(super) async fn authorize(
+        &self,
+        from: &Url,
+        response: &Response,
+    ) -> Result<HeaderValue, RegistryError> {
         let challenges: Vec<Challenge> = response
             .headers()
             .get_all(WWW_AUTHENTICATE)
@@ -96,8 +100,11 @@ impl Repository<'_> {
 }
 
 fn secret(kind: &str, text: &str) -> Result<HeaderValue, RegistryError> {
-    let mut value = HeaderValue::from_str(&format!("{kind} {text}"))
-        .map_err(|_| RegistryError::Unusable("the credentials contain characters that are invalid in an HTTP header".into()))?;
+    let mut value = HeaderValue::from_str(&format!("{kind} {text}")).map_err(|_| {
+        RegistryError::Unusable(
+            "the credentials contain characters that are invalid in an HTTP header".into(),
+        )
+    })?;
     value.set_sensitive(true);
     Ok(value)
 }

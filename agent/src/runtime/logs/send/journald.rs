@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::UnixDatagram;
 
-use super::{SendError, LogMetadata, is_partial, text};
+use super::{LogMetadata, SendError, is_partial, text};
 use crate::runtime::LogLine;
 use crate::runtime::logs::metadata::JOURNAL;
 

@@ -6,7 +6,7 @@ use reqwest::{ClientBuilder, StatusCode, redirect};
 use serde_json::{Value, json};
 use swarm_proto::log_driver::Otlp;
 
-use super::{SendError, LogMetadata, text};
+use super::{LogMetadata, SendError, text};
 use crate::runtime::LogLine;
 use crate::runtime::http::HttpClient;
 
@@ -70,7 +70,10 @@ impl Collector {
         }
         // One chunk only: the body may be endless.
         let excerpt = response.chunk().await.ok().flatten().unwrap_or_default();
-        let excerpt: String = String::from_utf8_lossy(&excerpt).chars().take(200).collect();
+        let excerpt: String = String::from_utf8_lossy(&excerpt)
+            .chars()
+            .take(200)
+            .collect();
         let reason = format!("{endpoint} returned {status}: {excerpt}");
         // The OTLP specification defines which status codes are retryable.
         Err(match status {
@@ -105,7 +108,10 @@ fn resource(metadata: &LogMetadata, hostname: &str) -> Value {
         ("container.image.name", &metadata.image),
         ("container.name", &metadata.name),
         ("host.name", hostname),
-        ("service.name", metadata.service.as_ref().unwrap_or(&metadata.name)),
+        (
+            "service.name",
+            metadata.service.as_ref().unwrap_or(&metadata.name),
+        ),
         ("tag", &metadata.tag),
     ]);
     for (key, value) in &metadata.fields {

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::journald::at;
-use super::{SendError, LogMetadata, text};
+use super::{LogMetadata, SendError, text};
 use crate::runtime::LogLine;
 
 /// Paths of the local syslog socket on various systems.
@@ -121,7 +121,10 @@ impl Server {
 
     /// Returns whether messages are length-prefixed, as RFC 5425 requires over TLS.
     fn counts_bytes(&self) -> bool {
-        let is_new = matches!(self.to.format, SyslogFormat::New | SyslogFormat::NewMicro);
+        let is_new = matches!(
+            self.to.format,
+            SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro
+        );
         is_new && matches!(self.to.address, SyslogAddress::Tls { .. })
     }
 
@@ -153,13 +156,13 @@ fn head(format: SyslogFormat, priority: u8, nanos: i128, hostname: &str, tag: &s
                 time.strftime("%b %e %H:%M:%S")
             )
         }
-        SyslogFormat::Old => {
+        SyslogFormat::Rfc3164 => {
             let time = time.strftime("%b %e %H:%M:%S");
             format!("<{priority}>{time} {hostname} {tag}[{pid}]: ")
         }
-        SyslogFormat::New | SyslogFormat::NewMicro => {
+        SyslogFormat::Rfc5424 | SyslogFormat::Rfc5424Micro => {
             let time = time.strftime(match format {
-                SyslogFormat::New => "%Y-%m-%dT%H:%M:%S%:z",
+                SyslogFormat::Rfc5424 => "%Y-%m-%dT%H:%M:%S%:z",
                 _ => "%Y-%m-%dT%H:%M:%S.%6f%:z",
             });
             format!("<{priority}>1 {time} {hostname} {tag} {pid} {tag} - ")
@@ -183,7 +186,8 @@ fn still_open(mut stream: Box<dyn Duplex>) -> Option<Box<dyn Duplex>> {
 }
 
 async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
-    let unavailable = |endpoint: &str, err: std::io::Error| SendError::Unavailable(format!("{endpoint}: {err}"));
+    let unavailable =
+        |endpoint: &str, err: std::io::Error| SendError::Unavailable(format!("{endpoint}: {err}"));
     match address {
         SyslogAddress::Local => {
             let there = LOCAL.iter().find(|path| Path::new(path).exists());
@@ -199,7 +203,9 @@ async fn connect(address: &SyslogAddress) -> Result<Connection, SendError> {
         SyslogAddress::Udp(endpoint) => {
             let connected = async {
                 let to = tokio::net::lookup_host(endpoint).await?.next();
-                let to = to.ok_or_else(|| std::io::Error::other("the hostname does not resolve to an address"))?;
+                let to = to.ok_or_else(|| {
+                    std::io::Error::other("the hostname does not resolve to an address")
+                })?;
                 let own = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
                 let socket = UdpSocket::bind(own).await?;
                 socket.connect(to).await?;

@@ -57,9 +57,14 @@ impl Container {
             tag: "mine".to_owned(),
             fields: [("a.b".to_owned(), "c\nd".to_owned())].into(),
         };
-        let mut receiver = Receiver::new(metadata.driver().destination().unwrap(), &metadata).unwrap();
+        let mut receiver =
+            Receiver::new(metadata.driver().destination().unwrap(), &metadata).unwrap();
         let dir = self.dir.path().to_owned();
-        Box::pin(async move { follow_and_send(&dir, &metadata, &mut receiver).await.unwrap() })
+        Box::pin(async move {
+            follow_and_send(&dir, &metadata, &mut receiver)
+                .await
+                .unwrap()
+        })
     }
 }
 
@@ -159,9 +164,13 @@ async fn the_journal_gets_fields() {
         path,
         ..journald::Journal::default()
     });
-    within(follow_and_send(container.dir.path(), &metadata, &mut receiver))
-        .await
-        .unwrap();
+    within(follow_and_send(
+        container.dir.path(),
+        &metadata,
+        &mut receiver,
+    ))
+    .await
+    .unwrap();
     let mut buffer = [0; 1000];
     let size = journal.recv(&mut buffer).await.unwrap();
     let entry = String::from_utf8(buffer[..size].to_vec()).unwrap();
@@ -310,7 +319,11 @@ fn metadata_follows_the_tag_labels_and_env_options() {
     assert!(plain.fields.is_empty());
     let filled = tag("{{.ImageName}}/{{ .Name }}/{{.ImageID}}").unwrap();
     assert_eq!(filled, "nginx/web.1.x/0123456789ab");
-    assert!(tag("{{.Nam}}").unwrap_err().contains("unknown placeholder .Nam"));
+    assert!(
+        tag("{{.Nam}}")
+            .unwrap_err()
+            .contains("unknown placeholder .Nam")
+    );
     let long = tag(&"{{.FullID}}".repeat(1000)).unwrap_err();
     assert!(long.contains("more than 4096 bytes"), "{long}");
     let chosen = [("labels", "team,other"), ("env-regex", "^A.$")];

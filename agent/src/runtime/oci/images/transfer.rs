@@ -9,16 +9,16 @@ use swarm_proto::v1::RegistryAuth;
 use tokio::sync::mpsc;
 
 use crate::runtime::RuntimeError;
-use crate::runtime::images::load::{Files, ArchivedImage, decompress_layer};
-use crate::runtime::images::service::{Images, Progress, ProgressStream, ProgressSender, familiar};
+use crate::runtime::images::load::{ArchivedImage, Files, decompress_layer};
 use crate::runtime::images::platform::Platforms;
 use crate::runtime::images::pull::{Puller, blocking, parse, short};
 use crate::runtime::images::push::push;
-use crate::runtime::images::store::{ImageRecord, ImageStore, digest_of, dedup_layers};
+use crate::runtime::images::service::{Images, Progress, ProgressSender, ProgressStream, familiar};
+use crate::runtime::images::store::{ImageRecord, ImageStore, dedup_layers, digest_of};
 use crate::runtime::oci::OciRuntime;
 use crate::runtime::oci::byte_stream::{Source, feed};
-use crate::runtime::standalone::ByteStream;
 use crate::runtime::spec::bundle::ImageConfig;
+use crate::runtime::standalone::ByteStream;
 use crate::runtime::tree::remove_tree;
 
 /// Channel capacity for progress messages.

@@ -117,10 +117,7 @@ impl Filter {
         }
         let entries = profile.syscalls.unwrap_or_default().into_iter();
         let entries = entries.filter(|entry| {
-            entry
-                .includes
-                .as_ref()
-                .is_none_or(|only| only.holds(&env))
+            entry.includes.as_ref().is_none_or(|only| only.holds(&env))
                 && !(entry.excludes.as_ref()).is_some_and(|never| never.touches(&env))
         });
         let rule = |entry: Entry| Rule {

@@ -23,7 +23,12 @@ impl Ipam {
 
     /// Restores a waiter from a snapshot. Returns false if it is already queued, or if its turn
     /// number is taken or was never assigned.
-    pub(crate) fn restore_waiting(&mut self, waiter: Waiter, network: NetworkId, turn: u64) -> bool {
+    pub(crate) fn restore_waiting(
+        &mut self,
+        waiter: Waiter,
+        network: NetworkId,
+        turn: u64,
+    ) -> bool {
         let before = self.turns.insert(waiter.clone(), (network.clone(), turn));
         let queue = self.waiting.entry(network).or_default();
         let other = queue.insert(turn, waiter);
