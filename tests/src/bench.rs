@@ -1,7 +1,7 @@
-//! The bench: parts that measure clusters of the lab and print tables.
+//! Benchmarks that measure lab clusters and print tables.
 //!
-//! A part is a function that adds sections to a [`Report`]; [`PARTS`] is the registry. Not a
-//! test: nothing here fails because something is slow.
+//! Each benchmark ("part") is a function that adds sections to a [`Report`]; [`PARTS`] lists them.
+//! These are not tests: a slow result is never a failure.
 
 pub mod api;
 mod docker;
@@ -25,31 +25,31 @@ use anyhow::{Context as _, Result};
 use crate::cluster::Cluster;
 use report::Report;
 
-/// How a part is to measure.
+/// Settings shared by all benchmarks.
 #[derive(Clone, Debug)]
 pub struct Bench {
-    /// How often each figure is measured.
+    /// Number of samples per measurement.
     pub rounds: usize,
-    /// How often the leader is killed; `None` = as often as the part thinks right.
+    /// Number of leader kills; `None` uses the benchmark's default.
     pub kills: Option<usize>,
-    /// Seconds of one load of writes.
+    /// Duration of one write load, in seconds.
     pub seconds: f64,
-    /// Docker Swarm is measured beside it, if it is installed.
+    /// Whether to also measure Docker Swarm, if it is installed.
     pub with_docker: bool,
 }
 
-/// Something that is measured.
+/// A named benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
-    /// As it is asked for on the command line.
+    /// Name on the command line.
     pub name: &'static str,
-    /// What it measures.
+    /// Description for `--list`.
     pub about: &'static str,
-    /// Measures it.
+    /// Runs the benchmark.
     pub run: fn(&Bench, &mut Report) -> Result<()>,
 }
 
-/// All parts, in the order in which they are measured.
+/// All benchmarks, in execution order.
 pub const PARTS: &[Part] = &[
     Part {
         name: "services",
@@ -58,7 +58,7 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "leaders",
-        about: "leaders die and hand over",
+        about: "leader failover and leadership transfer",
         run: leaders::run,
     },
     Part {
@@ -73,12 +73,12 @@ pub const PARTS: &[Part] = &[
     },
     Part {
         name: "streams",
-        about: "what goes through exec and logs, beside Docker with --with-docker",
+        about: "exec and logs throughput, compared with Docker with --with-docker",
         run: streams::run,
     },
     Part {
         name: "polls",
-        about: "200 people wait for a service with the docker command",
+        about: "200 docker clients polling a service",
         run: polls::run,
     },
     Part {
@@ -88,7 +88,7 @@ pub const PARTS: &[Part] = &[
     },
 ];
 
-/// A process that does not outlive its measurement.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Background(pub Child);
 
@@ -100,9 +100,9 @@ impl Drop for Background {
     }
 }
 
-/// The host that leads.
+/// Returns the host of the Raft leader.
 pub(crate) fn leader(cluster: &Cluster) -> Result<String> {
-    crate::lab::wait_until(crate::cluster::PATIENCE, "there is a leader", || {
+    crate::lab::wait_until(crate::cluster::WAIT_TIMEOUT, "there is a leader", || {
         let format = "{{.Hostname}} {{.ManagerStatus}}";
         for host in cluster.hosts().iter().take(cluster.managers()) {
             if cluster.swarmd(host).is_err() {
@@ -116,9 +116,9 @@ pub(crate) fn leader(cluster: &Cluster) -> Result<String> {
     })
 }
 
-/// Seconds of CPU that processes have taken so far.
+/// Returns the total CPU time of the processes, in seconds.
 pub(crate) fn cpu_of(pids: &[i32]) -> Result<f64> {
-    // What the kernel calls a clock tick here, whatever its own timer does.
+    // `USER_HZ`, which is independent of the kernel's timer frequency.
     const TICKS: f64 = 100.0;
     let mut ticks = 0;
     for pid in pids {
@@ -132,7 +132,7 @@ pub(crate) fn cpu_of(pids: &[i32]) -> Result<f64> {
     Ok(ticks as f64 / TICKS)
 }
 
-/// Runs async measuring from a part.
+/// Runs an async measurement to completion on a new runtime.
 pub(crate) fn block_on<T>(measuring: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)

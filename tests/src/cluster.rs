@@ -1,4 +1,4 @@
-//! A lab that is removed when a test ends, and what tests ask of it.
+//! Test fixture: a lab that is removed on drop, with helpers for common cluster operations.
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -9,8 +9,8 @@ use swarm_proto::v1::{GetClusterRequest, UpdateClusterRequest};
 
 use crate::lab::{Lab, LabConfig, REGISTRY, host_dir, wait_until};
 
-/// How long a cluster may take for anything that should take a second: the machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for operations that normally take a second; generous because the machine may be busy.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A lab for one test: removed when dropped, also after a failure.
 pub struct Cluster {
@@ -22,11 +22,11 @@ pub struct Cluster {
 pub struct TaskLine {
     /// Full ID.
     pub id: String,
-    /// "web.1"
+    /// Task name, such as "web.1".
     pub name: String,
     /// Host name.
     pub node: String,
-    /// "Running"
+    /// Current state, such as "Running".
     pub state: String,
 }
 
@@ -34,14 +34,14 @@ impl Cluster {
     /// `hosts` hosts, the first `managers` of them managers, all Ready.
     ///
     /// # Errors
-    /// A step failed; nothing is left.
+    /// Fails if a setup step fails, after removing the partial lab.
     pub fn up(hosts: usize, managers: usize) -> Result<Self> {
         Ok(Self {
             lab: Lab::up(&LabConfig::new(hosts, managers)?)?,
         })
     }
 
-    /// A lab that was made in another way.
+    /// Takes ownership of an existing lab.
     #[must_use]
     pub fn of(lab: Lab) -> Self {
         Self { lab }
@@ -50,7 +50,7 @@ impl Cluster {
     /// Hosts on which swarmd runs, in no cluster yet.
     ///
     /// # Errors
-    /// A step failed; nothing is left.
+    /// Fails if a setup step fails, after removing the partial lab.
     pub fn unformed(hosts: usize) -> Result<Self> {
         let mut config = LabConfig::new(hosts, 1)?;
         config.form = false;
@@ -59,10 +59,10 @@ impl Cluster {
         })
     }
 
-    /// The tasks of a service that should run, as `host` sees them.
+    /// Lists a service's tasks with desired state running, as seen from `host`.
     ///
     /// # Errors
-    /// `swarm` failed.
+    /// Fails if `swarm` failed.
     pub fn tasks(&self, host: &str, service: &str) -> Result<Vec<TaskLine>> {
         let text = self.swarm(
             host,
@@ -95,12 +95,12 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the tasks once exactly `count` run and no others should.
+    /// Waits until a service has exactly `count` desired tasks, all running, and returns them.
     ///
     /// # Errors
-    /// Not within [`PATIENCE`]; the error has what `service ps` says.
+    /// Fails after [`WAIT_TIMEOUT`]; the error includes the output of `service ps`.
     pub fn wait_running(&self, host: &str, service: &str, count: usize) -> Result<Vec<TaskLine>> {
-        wait_until(PATIENCE, &format!("{count} tasks of {service} run"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{count} tasks of {service} run"), || {
             let mut tasks = self.tasks(host, service)?;
             tasks.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(
@@ -117,7 +117,7 @@ impl Cluster {
     /// Creates a service in the background and waits until `count` of its tasks run.
     ///
     /// # Errors
-    /// It was refused, or its tasks do not run.
+    /// Fails if the service is rejected or its tasks do not start.
     pub fn service(
         &self,
         host: &str,
@@ -131,10 +131,10 @@ impl Cluster {
         self.wait_running(host, name, count)
     }
 
-    /// A busybox that sleeps, on a network and pinned to a host.
+    /// Creates a service with one idle busybox task on `host`, attached to `network`.
     ///
     /// # Errors
-    /// As [`Cluster::service`].
+    /// Same as [`Cluster::service`].
     pub fn client(&self, manager: &str, name: &str, host: &str, network: &str) -> Result<()> {
         let constraint = format!("node.hostname=={host}");
         self.service(
@@ -157,7 +157,7 @@ impl Cluster {
     /// Sets the cluster's snapshot interval, which has no CLI flag, to each value in turn. Each takes one log entry.
     ///
     /// # Errors
-    /// The manager on `host` is unreachable, or an update fails.
+    /// Fails if the manager on `host` is unreachable, or an update fails.
     pub fn set_snapshot_intervals(
         &self,
         host: &str,
@@ -194,19 +194,19 @@ impl Cluster {
     /// The name of the newest Raft snapshot file on `host`, which consists of its log index and term.
     ///
     /// # Errors
-    /// The host has no snapshot.
+    /// Fails if the host has no snapshot.
     pub fn newest_snapshot(&self, host: &str) -> Result<String> {
         let names = self.host_sh(host, "cd /var/lib/swarm/raft/snapshots && ls *.snapshot")?;
         Ok(names.lines().last().unwrap_or_default().to_owned())
     }
 
-    /// The host whose manager leads, as `asked` sees it.
+    /// Returns the leader's host name, as seen from the host `via`.
     ///
     /// # Errors
-    /// `swarm` failed, or none is marked.
-    pub fn leader(&self, asked: &str) -> Result<String> {
+    /// Fails if `swarm node ls` fails or shows no leader.
+    pub fn leader(&self, via: &str) -> Result<String> {
         let listing = self.swarm(
-            asked,
+            via,
             &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
         )?;
         listing
@@ -216,13 +216,13 @@ impl Cluster {
             .context("node ls marks no leader")
     }
 
-    /// "Ready" or "Down": what the host that is asked says of another.
+    /// Returns the status of `host` ("Ready" or "Down"), as seen from the host `via`.
     ///
     /// # Errors
-    /// `swarm` failed, or there is no such node.
-    pub fn status_of(&self, asked: &str, host: &str) -> Result<String> {
+    /// Fails if `swarm` failed, or there is no such node.
+    pub fn status_of(&self, via: &str, host: &str) -> Result<String> {
         let listing = self.swarm(
-            asked,
+            via,
             &["node", "ls", "--format", "{{.Hostname}} {{.Status}}"],
         )?;
         listing
@@ -232,21 +232,22 @@ impl Cluster {
             .context("no such node")
     }
 
-    /// Runs a command on a host and returns its exit status and what it said on standard error.
+    /// Runs a command on a host and returns its exit status and standard error.
     ///
     /// # Errors
-    /// It could not be started.
+    /// Fails if the command cannot be started.
     pub fn attempt(&self, host: &str, argv: &[&str]) -> Result<(Option<i32>, String)> {
         let output = self.run(host, argv)?;
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        Ok((output.status.code(), said))
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        Ok((output.status.code(), stderr))
     }
 
-    /// A connection to `addr`:2377 that sends `first` (as in a Python string of bytes) and then
-    /// nothing. It is there when this returns; the process ends when the other side ends it.
+    /// Spawns a process that connects to `addr`:2377, sends `first` (Python bytes syntax) and then
+    /// stays idle. Returns once it is connected. The process exits when the peer responds or
+    /// closes.
     ///
     /// # Errors
-    /// It was not accepted.
+    /// Fails if the connection is not accepted.
     pub fn half_open(&self, host: &str, addr: &str, first: &str) -> Result<std::process::Child> {
         let script = format!(
             "import socket, sys\n\
@@ -271,7 +272,7 @@ impl Cluster {
     /// The log of a host's swarmd.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// Fails if the log cannot be read.
     pub fn log(&self, host: &str) -> Result<String> {
         let path = crate::lab::host_dir(host).join("swarmd.log");
         Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
@@ -280,23 +281,23 @@ impl Cluster {
     /// Runs a shell script in a task's container and returns what it prints.
     ///
     /// # Errors
-    /// It exits with another status than 0.
+    /// Fails if the script exits with a non-zero status.
     pub fn sh(&self, host: &str, task: &str, script: &str) -> Result<String> {
         self.swarm(host, &["exec", task, "sh", "-c", script])
     }
 
-    /// Runs scripts on a host, one after the other: each with how it ends, and the last line that it says. What hangs is
-    /// ended, and is wrong.
+    /// Runs scripts on a host in order, and checks each one's exit status and last line of output.
+    /// A script that runs for over 60 s is killed and counts as a mismatch.
     ///
     /// # Errors
-    /// Everything that went otherwise.
+    /// Fails with a list of all mismatches.
     pub fn expect(&self, host: &str, scripts: &[(&str, i32, &str)]) -> Result<()> {
         let mut wrong = Vec::new();
-        for &(script, code, said) in scripts {
+        for &(script, code, expected) in scripts {
             let output = self.run(host, &["timeout", "60", "bash", "-c", script])?;
             let text = String::from_utf8_lossy(&output.stdout);
             let last = text.lines().last().unwrap_or_default();
-            if output.status.code() != Some(code) || last != said {
+            if output.status.code() != Some(code) || last != expected {
                 let errors = String::from_utf8_lossy(&output.stderr);
                 wrong.push(format!("{script}: {}, {last:?}, {errors}", output.status));
             }
@@ -308,7 +309,7 @@ impl Cluster {
     /// Runs a shell script on a host and returns what it prints.
     ///
     /// # Errors
-    /// It exits with another status than 0.
+    /// Fails if the script exits with a non-zero status.
     pub fn host_sh(&self, host: &str, script: &str) -> Result<String> {
         let output = self.run(host, &["sh", "-c", script])?;
         ensure!(

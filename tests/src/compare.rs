@@ -1,19 +1,20 @@
-//! The same image and flags with Docker Engine and here, and what a program inside can tell apart.
+//! Differential tests against Docker Engine: runs the same image and flags on both engines and
+//! compares the facts that a probe collects inside the container.
 //!
-//! Cases and images are data (`tests/cases`), engines are a [`driver::Driver`], and differences that are meant
-//! stand with their reason in `docs/compare.md`.
+//! Cases and images are defined in `tests/cases`. Each engine has a [`driver::Driver`]. Intended
+//! differences are listed with their reasons in `docs/compare.md`.
 
-pub mod answers;
+pub mod tally;
 pub mod archive;
 pub mod case;
 pub mod driver;
 pub mod facts;
 pub mod images;
 pub mod kernel;
-pub mod plain;
+pub mod normalizer;
 pub mod samples;
-pub mod talk;
-pub mod typed;
+pub mod cluster_script;
+pub mod shell_script;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -25,25 +26,25 @@ use anyhow::{Context as _, Result};
 use parking_lot::{Condvar, Mutex};
 
 use case::Case;
-use driver::{Driver, Ending};
+use driver::{Driver, Termination};
 use facts::Facts;
 
 /// How many containers of one engine run at once.
-const WIDTH: usize = 6;
+const CONCURRENCY: usize = 6;
 
-/// What became of a case with one engine.
+/// The result of one case on one engine.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// Ready to be compared.
+    /// Normalized facts.
     pub facts: Facts,
-    /// What the engine said about its end.
+    /// The engine's message about how the container ended.
     pub message: String,
 }
 
-/// Runs cases with one engine, several at once. `root` is for the directories that they write into.
+/// Runs cases concurrently on one engine. Their output directories are created under `root`.
 ///
 /// # Errors
-/// The engine does not answer any more.
+/// Fails if the engine does not answer any more.
 pub fn run(
     driver: &dyn Driver,
     cases: &[&Case],
@@ -60,15 +61,15 @@ pub fn run(
         begin: i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?,
     };
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..WIDTH)
+        let workers: Vec<_> = (0..CONCURRENCY)
             .map(|_| scope.spawn(|| run.work(root, probe)))
             .collect();
-        // One question for all of them.
+        // Poll all running cases with a single request.
         while !workers
             .iter()
             .all(std::thread::ScopedJoinHandle::is_finished)
         {
-            run.look();
+            run.poll();
             std::thread::sleep(Duration::from_millis(100));
         }
     });
@@ -78,22 +79,22 @@ pub fn run(
     }
 }
 
-/// What the threads of one engine share.
+/// State shared by the worker threads of one engine.
 struct Run<'a> {
     driver: &'a dyn Driver,
     waiting: Mutex<VecDeque<&'a Case>>,
-    /// With what the engine last said of them.
-    running: Mutex<BTreeMap<&'a str, (&'a Case, Option<Ending>)>>,
+    /// Running cases, each with its ending once the engine has reported one.
+    running: Mutex<BTreeMap<&'a str, (&'a Case, Option<Termination>)>>,
     changed: Condvar,
     outcomes: Mutex<BTreeMap<String, Outcome>>,
-    /// The first one ends the run.
+    /// The first error, which aborts the run.
     failure: Mutex<Option<anyhow::Error>>,
     /// Unix seconds.
     begin: i64,
 }
 
 impl<'a> Run<'a> {
-    /// One case after the other, until none is left.
+    /// Runs queued cases until the queue is empty or the run has failed.
     fn work(&self, root: &Path, probe: &Path) {
         while self.failure.lock().is_none() {
             let Some(case) = self.waiting.lock().pop_front() else {
@@ -115,7 +116,7 @@ impl<'a> Run<'a> {
         let place = driver::place(root, self.driver, case);
         prepare(&place, probe)?;
         if let Err(error) = self.driver.start(case, &place) {
-            let ending = Ending::NotStarted(format!("{error:#}"));
+            let ending = Termination::NotStarted(format!("{error:#}"));
             let outcome = outcome(self.driver, case, &place, &ending, self.begin);
             // Docker keeps a container that it could not start.
             let _ = self.driver.remove(case);
@@ -127,8 +128,8 @@ impl<'a> Run<'a> {
         outcome
     }
 
-    /// Returns when the container has ended; tells it to stop when it is ready, if the case says so.
-    fn wait(&self, case: &'a Case, place: &Path) -> Result<Ending> {
+    /// Waits for the container to end. If `case.stop` is set, stops it once it is ready.
+    fn wait(&self, case: &'a Case, place: &Path) -> Result<Termination> {
         let end = Instant::now() + Duration::from_secs(if case.slow { 900 } else { 120 });
         let mut stopped = false;
         loop {
@@ -145,19 +146,19 @@ impl<'a> Run<'a> {
             let ending = running
                 .get_mut(case.name.as_str())
                 .and_then(|(_, ending)| ending.take());
-            // Before it is stopped, a container that is not there has not come yet.
-            let ending = ending.filter(|ending| stopped || *ending != Ending::Gone);
+            // Before the stop request, a missing container has not been created yet.
+            let ending = ending.filter(|ending| stopped || *ending != Termination::Gone);
             if ending.is_some() || Instant::now() >= end || self.failure.lock().is_some() {
                 running.remove(case.name.as_str());
-                return Ok(ending.unwrap_or(Ending::Endless));
+                return Ok(ending.unwrap_or(Termination::TimedOut));
             }
         }
     }
 
-    /// Asks the engine about all that run, and wakes those who wait.
-    fn look(&self) {
+    /// Polls the engine for all running cases and wakes the waiting workers.
+    fn poll(&self) {
         let unanswered =
-            |(case, ending): &(&'a Case, Option<Ending>)| ending.is_none().then_some(*case);
+            |(case, ending): &(&'a Case, Option<Termination>)| ending.is_none().then_some(*case);
         let cases: Vec<&Case> = self
             .running
             .lock()
@@ -177,7 +178,7 @@ impl<'a> Run<'a> {
                     }
                 }
             }
-            // It may have been asked about one that was given up meanwhile.
+            // Ignore the error if a queried case has timed out in the meantime.
             Err(error)
                 if cases
                     .iter()
@@ -192,7 +193,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// An empty place that everybody may write into, with the probe in it.
+/// Creates an empty, world-writable directory and links the probe into it.
 fn prepare(place: &Path, probe: &Path) -> Result<()> {
     if place.exists() {
         fs::remove_dir_all(place)?;
@@ -206,18 +207,18 @@ fn outcome(
     driver: &dyn Driver,
     case: &Case,
     place: &Path,
-    ending: &Ending,
+    ending: &Termination,
     begin: i64,
 ) -> Result<Outcome> {
     let text = fs::read_to_string(place.join("facts")).unwrap_or_default();
     let mut found = facts::comparable(facts::parse(&text), begin)?;
     let (end, message) = match ending {
         // A service that was stopped keeps no exit status.
-        Ending::Exited(..) if case.stop => ("stopped".to_owned(), String::new()),
-        Ending::Gone => ("stopped".to_owned(), String::new()),
-        Ending::Exited(status, message) => (format!("exit status {status}"), message.clone()),
-        Ending::NotStarted(message) => ("does not start".to_owned(), message.clone()),
-        Ending::Endless => ("never".to_owned(), String::new()),
+        Termination::Exited(..) if case.stop => ("stopped".to_owned(), String::new()),
+        Termination::Gone => ("stopped".to_owned(), String::new()),
+        Termination::Exited(status, message) => (format!("exit status {status}"), message.clone()),
+        Termination::NotStarted(message) => ("does not start".to_owned(), message.clone()),
+        Termination::TimedOut => ("never".to_owned(), String::new()),
     };
     found.insert(facts::ENDS.to_owned(), end);
     if case.output {

@@ -1,4 +1,4 @@
-//! Docker Engine on a host of the lab, as a person would have installed it there.
+//! Runs a stock Docker Engine on a lab host.
 //!
 //! Each engine has process, mount and IPC namespaces of its own on top of the host's, and a `/run` of its
 //! own: two engines that see the same `/run` or the same socket are one engine.
@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::cluster::PATIENCE;
+use crate::cluster::WAIT_TIMEOUT;
 use crate::lab::{self, Lab, REGISTRY, wait_until};
 
-/// What the engine's first process does before it is the engine.
+/// Script that sets up private mounts and then executes `dockerd`.
 const START: &str = r#"set -e
 mount -t tmpfs -o mode=755 tmpfs /run
 for dir in /etc/docker /opt; do if [ -d $dir ]; then mount -t tmpfs -o mode=755 tmpfs $dir; fi; done
@@ -30,7 +30,8 @@ impl Engine {
     /// Starts an engine on a host on which `swarmd` does not run, and returns when it answers.
     ///
     /// # Errors
-    /// `dockerd` is not installed (Debian: `docker.io`), or it ends; the error has the end of its log.
+    /// Fails if `dockerd` is not installed (Debian: `docker.io`), or it ends; the error has the end
+    /// of its log.
     pub fn start(lab: &Lab, host: &str) -> Result<Self> {
         let dir = lab::host_dir(host).join("docker");
         fs::create_dir_all(&dir)?;
@@ -60,7 +61,7 @@ impl Engine {
             .stderr(output);
         let process = command.spawn().context("starting unshare")?;
         let mut engine = Self { process, socket };
-        let answers = wait_until(PATIENCE, "the engine answers", || {
+        let answers = wait_until(WAIT_TIMEOUT, "the engine answers", || {
             if engine.process.try_wait()?.is_some() {
                 return Ok(Some(false));
             }
@@ -75,13 +76,13 @@ impl Engine {
         )
     }
 
-    /// Docker's client, to be given arguments. It speaks with this engine.
+    /// Returns a `docker` command that points at this engine.
     #[must_use]
     pub fn client(&self) -> Command {
         client(&self.socket)
     }
 
-    /// Where it listens.
+    /// Returns the path of the API socket.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
@@ -90,7 +91,7 @@ impl Engine {
     /// Runs `docker …` and returns its standard output.
     ///
     /// # Errors
-    /// It fails; the error has its standard error.
+    /// Fails if the command fails; the error includes its standard error.
     pub fn docker(&self, args: &[&str]) -> Result<String> {
         let output = self
             .client()
@@ -116,14 +117,14 @@ pub fn client(socket: &Path) -> Command {
     command
         .args(["120", "docker"])
         .env("DOCKER_HOST", format!("unix://{}", socket.display()))
-        // The newest that Debian's engine speaks: other clients then behave alike.
+        // The newest version that Debian's engine supports, so all client versions behave alike.
         .env("DOCKER_API_VERSION", "1.41");
     command
 }
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // The first process of the engine's namespace dies with this one, and all others with that.
+        // Killing `unshare` kills PID 1 of the engine's namespace, and with it all other processes.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

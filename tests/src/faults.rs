@@ -1,4 +1,4 @@
-//! What the lab tells the library that it preloads into each host's `swarmd`: see `tests/faults`.
+//! Controls the fault injection library (`tests/faults`) preloaded into each host's `swarmd`.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -13,13 +13,13 @@ pub(crate) mod control;
 
 /// Longest delay of a sync: beyond that a disk is broken, not slow.
 const DELAY_MAX: Duration = Duration::from_secs(60);
-/// Furthest that a clock is wrong: ten years.
+/// Maximum clock skew: ten years.
 const SKEW_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The library, beside the binaries.
+/// Returns the path of the library in `bin_dir`.
 ///
 /// # Errors
-/// It is not built.
+/// Fails if the library is not built.
 pub fn library(bin_dir: &Path) -> Result<PathBuf> {
     let path = bin_dir.join("libswarm_faults.so");
     ensure!(
@@ -30,10 +30,10 @@ pub fn library(bin_dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Makes a host's control file, with no fault in it, unless it is there.
+/// Creates a host's control file with no faults set, unless it exists.
 ///
 /// # Errors
-/// It cannot be written.
+/// Fails if the file cannot be written.
 pub fn prepare(path: &Path) -> io::Result<()> {
     OpenOptions::new()
         .create(true)
@@ -52,23 +52,23 @@ fn set(path: &Path, offset: usize, word: [u8; 8]) -> Result<()> {
         .with_context(|| format!("writing {}", path.display()))
 }
 
-/// Lets each sync take so much longer.
+/// Adds `delay` to each sync.
 ///
 /// # Errors
-/// The delay is too long, or the file cannot be written.
+/// Fails if the delay is too long, or the file cannot be written.
 pub fn set_sync_delay(path: &Path, delay: Duration) -> Result<()> {
     ensure!(
         delay <= DELAY_MAX,
-        "a disk is slow by at most {DELAY_MAX:?}"
+        "the sync delay must be at most {DELAY_MAX:?}"
     );
     let nanos = u64::try_from(delay.as_nanos())?;
     set(path, control::SYNC_DELAY, nanos.to_ne_bytes())
 }
 
-/// Whether writes to the state directory find no space.
+/// Sets whether writes to the state directory fail with `ENOSPC`.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub fn set_full(path: &Path, full: bool) -> Result<()> {
     set(path, control::FULL, u64::from(full).to_ne_bytes())
 }
@@ -76,15 +76,15 @@ pub fn set_full(path: &Path, full: bool) -> Result<()> {
 /// Puts the wall clock ahead (or behind, when negative), in nanoseconds.
 ///
 /// # Errors
-/// It is too far, or the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn set_skew(path: &Path, skew: Skew) -> Result<()> {
     set(path, control::SKEW, skew.0.to_ne_bytes())
 }
 
-/// Takes all faults back.
+/// Clears all faults.
 ///
 /// # Errors
-/// The file cannot be written.
+/// Fails if the file cannot be written.
 pub fn clear(path: &Path) -> Result<()> {
     for offset in [control::SYNC_DELAY, control::SKEW, control::FULL] {
         set(path, offset, [0; 8])?;
@@ -92,7 +92,7 @@ pub fn clear(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// How wrong a clock is, in nanoseconds: "+90s", "-5m".
+/// A clock offset in nanoseconds, parsed from text such as "+90s" or "-5m".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Skew(i64);
 
@@ -110,15 +110,15 @@ impl std::str::FromStr for Skew {
             }
         };
         let span = parse_span(span)?;
-        ensure!(span <= SKEW_MAX, "a clock is wrong by at most ten years");
+        ensure!(span <= SKEW_MAX, "the clock skew must be at most ten years");
         Ok(Self(sign * i64::try_from(span.as_nanos())?))
     }
 }
 
-/// A span of time: a whole number and ms, s, m or h.
+/// Parses a duration: an integer followed by ms, s, m or h.
 ///
 /// # Errors
-/// It is not one.
+/// Fails if the text is not a valid duration.
 pub fn parse_span(text: &str) -> Result<Duration> {
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
@@ -137,15 +137,15 @@ pub fn parse_span(text: &str) -> Result<Duration> {
         .and_then(|number| number.checked_mul(millis))
         .filter(|_| millis > 0)
         .map(Duration::from_millis)
-        .ok_or_else(|| anyhow!("'{text}' is no span of time like 200ms, 3s, 5m or 1h"))
+        .ok_or_else(|| anyhow!("'{text}' is not a duration such as 200ms, 3s, 5m or 1h"))
 }
 
-/// A share of packets in ten-thousandths, from "5%" or "0.25%".
+/// Parses a percentage such as "5%" or "0.25%" into ten-thousandths.
 ///
 /// # Errors
-/// It is not between 0.01% and 100%.
+/// Fails if the text is not a percentage between 0.01% and 100%.
 pub fn parse_percent(text: &str) -> Result<u32> {
-    let refused = || anyhow!("'{text}' is no share of packets between 0.01% and 100%");
+    let refused = || anyhow!("'{text}' is not a percentage between 0.01% and 100%");
     let number = text.strip_suffix('%').ok_or_else(refused)?;
     let number: f64 = number.parse().map_err(|_| refused())?;
     let share = (number * 100.0).round();
@@ -187,14 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_in_the_file_until_it_is_cleared() {
+    fn faults_persist_until_cleared() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("faults");
         prepare(&path).unwrap();
         set_sync_delay(&path, Duration::from_millis(200)).unwrap();
         set_skew(&path, "-1ms".parse().unwrap()).unwrap();
         set_full(&path, true).unwrap();
-        // A second start of swarmd takes nothing back.
+        // Restarting swarmd must not clear the faults.
         prepare(&path).unwrap();
         let read = |offset: usize| -> [u8; 8] {
             std::fs::read(&path).unwrap()[offset..offset + 8]

@@ -1,22 +1,24 @@
 //! The lab: hosts as namespaces, joined by a switch that also carries an image registry.
 //!
-//! Each host has a network, mount and UTS namespace of its own, held by one
-//! sleeping process; `/run/swarm`, `/var/lib/swarm`, `/etc/swarm` and
-//! `/etc/resolv.conf` are its own. The host's mounts stay visible, cgroups among them
-//! (`ip netns exec` would hide them). Nothing is put into the root network
-//! namespace, and [`Lab::down`] ends the processes of the lab only: those that
-//! are in one of its namespaces, or descend from one that is.
+//! Each host has its own network, mount and UTS namespaces, kept alive by a sleeping holder
+//! process, and its own `/run/swarm`, `/var/lib/swarm`, `/etc/swarm` and `/etc/resolv.conf`. The
+//! machine's mounts stay visible, including cgroups (`ip netns exec` would hide them). Nothing is
+//! added to the root network namespace. [`Lab::down`] kills only processes in the lab's namespaces
+//! and their descendants.
 
+mod daemon;
+mod fault_injection;
 mod processes;
+mod setup;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use nix::sys::signal::{SigHandler, Signal, kill, signal};
@@ -25,9 +27,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::processes::alive;
 use self::processes::{
-    Namespaces, enter, hold, is_holder, namespaces_of, processes_in, reap_later, remove_cgroups,
+    Namespaces, enter, is_holder, namespaces_of, processes_in, remove_cgroups,
 };
-use crate::faults::{self, Skew};
+pub use self::wait::{time_until, wait_until};
 
 /// The images, kept between labs because making them takes a while.
 pub const IMAGE_DIR: &str = "/var/cache/swarm-lab";
@@ -35,10 +37,10 @@ pub const IMAGE_DIR: &str = "/var/cache/swarm-lab";
 const SUBNET: &str = "172.30.99";
 /// The registry, on the switch.
 pub const REGISTRY: &str = "172.30.99.254:5000";
-/// Names a lab, so that several can be up side by side. Unset or empty: the one that has no name.
+/// Environment variable that names a lab, so that several can run. Unset or empty: the default lab.
 pub const NAME_VARIABLE: &str = "SWARM_LAB";
 
-/// A running lab, as remembered on disk.
+/// A running lab, as saved in its state file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lab {
     bin_dir: PathBuf,
@@ -48,7 +50,7 @@ pub struct Lab {
     /// As in [`LabConfig`].
     #[serde(default)]
     short_names: bool,
-    /// How long forming took, for whoever made it.
+    /// Time taken to form the cluster; known only to the process that formed it.
     #[serde(skip)]
     formed_in: Option<Duration>,
 }
@@ -61,12 +63,12 @@ struct Host {
     /// The host's swarmd, if it was started.
     swarmd: Option<i32>,
     addr: String,
-    /// Where its `swarm` and `swarmd` are, if not where the lab's are.
+    /// Directory of this host's `swarm` and `swarmd`, if it differs from the lab's.
     #[serde(default)]
     bin_dir: Option<PathBuf>,
 }
 
-/// What `up` makes.
+/// Configuration for [`Lab::up`].
 #[derive(Debug, Clone)]
 pub struct LabConfig {
     /// How many hosts: 1 to 50.
@@ -77,7 +79,8 @@ pub struct LabConfig {
     pub bin_dir: PathBuf,
     /// Form the cluster; otherwise swarmd only runs on each host.
     pub form: bool,
-    /// The hosts ask the lab's registry for "nginx". Early versions of swarmd have no setting for it.
+    /// Whether short image names such as "nginx" resolve to the lab's registry. Early versions of
+    /// swarmd lack the required setting.
     pub short_names: bool,
 }
 
@@ -85,7 +88,7 @@ impl LabConfig {
     /// `hosts` hosts, the first `managers` of them managers, with the binaries of [`bin_dir`].
     ///
     /// # Errors
-    /// The binaries are not built.
+    /// Fails if the binaries are not built.
     pub fn new(hosts: usize, managers: usize) -> Result<Self> {
         Ok(Self {
             hosts,
@@ -100,7 +103,7 @@ impl LabConfig {
 /// The directory of the binaries: `SWARM_BIN_DIR`, or the release build of this workspace.
 ///
 /// # Errors
-/// They are not there.
+/// Fails if the binaries are missing.
 pub fn bin_dir() -> Result<PathBuf> {
     let dir = match std::env::var_os("SWARM_BIN_DIR") {
         Some(dir) => PathBuf::from(dir),
@@ -117,15 +120,16 @@ pub fn bin_dir() -> Result<PathBuf> {
     Ok(dir.canonicalize()?)
 }
 
-/// Set by Ctrl-C: whatever is being made is removed again.
+/// Set by the signal handler to abort setup and remove the partial lab.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
-/// Removing is not interrupted.
+/// Set during cleanup, which signals must not interrupt.
 static REMOVING: AtomicBool = AtomicBool::new(false);
 
-/// From now on SIGINT, SIGTERM and SIGHUP end the making of a lab as a failure of a step does, instead of ending the process.
+/// Installs handlers so that SIGINT, SIGTERM and SIGHUP abort lab setup with an error, which
+/// triggers cleanup, instead of killing the process.
 ///
 /// # Errors
-/// The kernel refuses.
+/// Fails if a handler cannot be installed.
 pub fn undo_when_interrupted() -> Result<()> {
     extern "C" fn interrupted(_: i32) {
         INTERRUPTED.store(!REMOVING.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -138,11 +142,11 @@ pub fn undo_when_interrupted() -> Result<()> {
 }
 
 impl Lab {
-    /// Makes the hosts, starts swarmd on each, forms the cluster, and returns when all are Ready.
-    /// What was made is removed again when a step fails.
+    /// Creates the hosts, starts swarmd on each, forms the cluster and waits until all nodes are
+    /// Ready. Removes the partial lab if a step fails.
     ///
     /// # Errors
-    /// There is a lab already, or a step failed.
+    /// Fails if there is a lab already, or a step failed.
     pub fn up(config: &LabConfig) -> Result<Self> {
         ensure!(
             nix::unistd::geteuid().is_root(),
@@ -159,7 +163,7 @@ impl Lab {
             "{NAME_VARIABLE} may have letters, digits and '-' only"
         );
         if state_file().exists() && std::env::var_os(NAME_VARIABLE).is_none() && slot().is_some() {
-            // Nobody else has this slot: it is of a test that was killed.
+            // This test owns the slot, so the existing lab was left by a killed test.
             Self::open()?.down()?;
         }
         ensure!(
@@ -191,47 +195,6 @@ impl Lab {
         Ok(lab)
     }
 
-    fn build(&mut self, config: &LabConfig) -> Result<()> {
-        self.switch = hold("switch", &[])?;
-        self.save()?;
-        self.in_switch(
-            "ip link set lo up && ip link add br0 type bridge && ip link set br0 up \
-             && ip addr add 172.30.99.254/24 dev br0",
-        )?;
-        self.start_names()?;
-        self.start_registry()?;
-        for number in 1..=config.hosts {
-            ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
-            self.add_host(number)?;
-        }
-        let names: Vec<String> = self.hosts();
-        let begin = Instant::now();
-        for name in &names {
-            self.start(name)?;
-        }
-        if !config.form {
-            return Ok(());
-        }
-        let first = &names[0];
-        let addr = self.addr(first)?.to_owned();
-        self.swarm(first, &["init", "--advertise-addr", &addr])?;
-        for (number, name) in names.iter().enumerate().skip(1) {
-            let role = if number < config.managers {
-                "manager"
-            } else {
-                "worker"
-            };
-            let token = self.swarm(first, &["join-token", "-q", role])?;
-            self.swarm(
-                name,
-                &["join", "--token", token.trim(), &format!("{addr}:2377")],
-            )?;
-        }
-        self.wait_ready(Duration::from_secs(60))?;
-        self.formed_in = Some(begin.elapsed());
-        Ok(())
-    }
-
     /// From the start of the first swarmd until all nodes were Ready; `None` if this process has
     /// not formed the cluster.
     #[must_use]
@@ -239,10 +202,10 @@ impl Lab {
         self.formed_in
     }
 
-    /// The lab that is up.
+    /// Loads the running lab from its state file.
     ///
     /// # Errors
-    /// There is none.
+    /// Fails if no lab is running.
     pub fn open() -> Result<Self> {
         let text = fs::read_to_string(state_file())
             .map_err(|_| anyhow!("no lab is up; make one with `deploy/lab up`"))?;
@@ -266,7 +229,7 @@ impl Lab {
     /// Address of a host on the switch.
     ///
     /// # Errors
-    /// There is no such host.
+    /// Fails if there is no such host.
     pub fn addr(&self, host: &str) -> Result<&str> {
         Ok(&self.host(host)?.addr)
     }
@@ -274,7 +237,7 @@ impl Lab {
     /// A command in a host's namespaces, not yet started. `swarm` and `swarmd` are on its PATH.
     ///
     /// # Errors
-    /// There is no such host.
+    /// Fails if there is no such host.
     pub fn command(&self, host: &str, program: &str) -> Result<Command> {
         let host = self.host(host)?;
         let mut command = Command::new(program);
@@ -289,10 +252,10 @@ impl Lab {
         Ok(command)
     }
 
-    /// Runs a command on a host to its end and returns what it printed.
+    /// Runs a command on a host to completion and returns its output.
     ///
     /// # Errors
-    /// It could not be started. (A bad exit status is in the output.)
+    /// Fails if the command cannot be started. A non-zero exit status is not an error.
     pub fn run(&self, host: &str, argv: &[&str]) -> Result<Output> {
         let (program, args) = argv.split_first().context("an empty command")?;
         self.command(host, program)?
@@ -305,7 +268,7 @@ impl Lab {
     /// Runs `swarm …` on a host and returns its standard output.
     ///
     /// # Errors
-    /// It fails; the error has its standard error.
+    /// Fails if the command fails; the error includes its standard error.
     pub fn swarm(&self, host: &str, args: &[&str]) -> Result<String> {
         let mut argv = vec!["swarm"];
         argv.extend(args);
@@ -320,10 +283,10 @@ impl Lab {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Returns when every host is Ready in the eyes of the first one that answers.
+    /// Waits until the first host reports all nodes Ready and all managers reachable.
     ///
     /// # Errors
-    /// Not within `limit`.
+    /// Fails if `limit` expires.
     pub fn wait_ready(&self, limit: Duration) -> Result<()> {
         let first = &self.hosts()[0];
         time_until(limit, "every node is Ready", || {
@@ -348,233 +311,10 @@ impl Lab {
         })
     }
 
-    /// SIGKILL to the host's swarmd. Its containers go on.
-    ///
-    /// # Errors
-    /// It does not run.
-    pub fn kill(&mut self, host: &str) -> Result<()> {
-        let pid = self.swarmd(host)?;
-        kill(pid, Signal::SIGKILL).with_context(|| format!("killing swarmd of {host}"))?;
-        self.wait_ended(host, pid, Duration::from_secs(10))
-    }
-
-    /// Graceful stop of the host's swarmd. Its containers go on.
-    ///
-    /// # Errors
-    /// It does not run, or does not end within 30 s.
-    pub fn stop(&mut self, host: &str) -> Result<()> {
-        let pid = self.swarmd(host)?;
-        kill(pid, Signal::SIGTERM).with_context(|| format!("stopping swarmd of {host}"))?;
-        self.wait_ended(host, pid, Duration::from_secs(30))
-    }
-
-    fn wait_ended(&mut self, host: &str, pid: Pid, limit: Duration) -> Result<()> {
-        wait_until(limit, &format!("swarmd of {host} has ended"), || {
-            Ok((!alive(pid.as_raw())).then_some(()))
-        })?;
-        if let Some(host) = self.hosts.get_mut(host) {
-            host.swarmd = None;
-        }
-        self.save()
-    }
-
-    /// Stops the host's swarmd and starts that of another build in its place.
-    ///
-    /// # Errors
-    /// As [`Lab::stop`] and [`Lab::start`].
-    pub fn upgrade(&mut self, host: &str, bin_dir: &Path) -> Result<()> {
-        self.stop(host)?;
-        if let Some(host) = self.hosts.get_mut(host) {
-            host.bin_dir = Some(bin_dir.to_owned());
-        }
-        self.start(host)
-    }
-
-    /// Starts swarmd on a host and returns when it answers on its socket.
-    ///
-    /// # Errors
-    /// It runs already, or ends at once; the error has the end of its log.
-    pub fn start(&mut self, host: &str) -> Result<()> {
-        if let Ok(pid) = self.swarmd(host) {
-            bail!("swarmd of {host} runs already, as process {pid}");
-        }
-        let log_path = host_dir(host).join("swarmd.log");
-        let log = fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&log_path)?;
-        let mut command = self.command(host, "swarmd")?;
-        // Binaries built without the library run without it; then its faults are refused.
-        if let Ok(library) = faults::library(&self.bin_dir) {
-            faults::prepare(&faults_file(host))?;
-            command
-                .env("LD_PRELOAD", library)
-                .env(faults::control::VARIABLE, faults_file(host));
-        }
-        command
-            .env(
-                "RUST_LOG",
-                std::env::var("SWARM_LAB_LOG").unwrap_or_else(|_| "info".into()),
-            )
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
-        unsafe {
-            command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(Into::into));
-        }
-        let child = command
-            .spawn()
-            .with_context(|| format!("starting swarmd of {host}"))?;
-        let pid = i32::try_from(child.id())?;
-        let end = reap_later(child);
-        if let Some(entry) = self.hosts.get_mut(host) {
-            entry.swarmd = Some(pid);
-        }
-        self.save()?;
-        // A process that has ended will never answer: no need to go on waiting.
-        let answers = time_until(
-            Duration::from_secs(20),
-            &format!("swarmd of {host} answers"),
-            || {
-                let info = self.run(host, &["swarm", "info"])?;
-                // Pending: still going on where the process before it ended.
-                let pending = String::from_utf8_lossy(&info.stdout).contains("Swarm: pending");
-                let answers = info.status.success() && !pending;
-                Ok((answers || !alive(pid)).then_some(answers))
-            },
-        )?;
-        ensure!(
-            answers,
-            "swarmd of {host} has ended ({}); its log ends with:\n{}",
-            end.join().map_err(|_| anyhow!("waiting for swarmd"))??,
-            tail(&log_path, 20)
-        );
-        Ok(())
-    }
-
-    /// SIGSTOP to the host's swarmd.
-    ///
-    /// # Errors
-    /// It does not run.
-    pub fn pause(&self, host: &str) -> Result<()> {
-        Ok(kill(self.swarmd(host)?, Signal::SIGSTOP)?)
-    }
-
-    /// SIGCONT to the host's swarmd.
-    ///
-    /// # Errors
-    /// It does not run.
-    pub fn resume(&self, host: &str) -> Result<()> {
-        Ok(kill(self.swarmd(host)?, Signal::SIGCONT)?)
-    }
-
-    /// Drops every packet between two hosts, both ways.
-    ///
-    /// # Errors
-    /// There is no such host.
-    pub fn cut(&self, a: &str, b: &str) -> Result<()> {
-        self.cut_one_way(a, b)?;
-        self.cut_one_way(b, a)
-    }
-
-    /// Drops every packet that `from` sends to `to`; the other way stays open.
-    ///
-    /// # Errors
-    /// There is no such host.
-    pub fn cut_one_way(&self, from: &str, to: &str) -> Result<()> {
-        self.host(from)?;
-        self.host(to)?;
-        ensure!(from != to, "a host cannot be cut off from itself");
-        self.in_switch(&format!(
-            "nft add table bridge lab && \
-             nft add chain bridge lab forward '{{ type filter hook forward priority 0; }}' && \
-             nft add rule bridge lab forward iifname {from} oifname {to} drop"
-        ))
-        .map(drop)
-    }
-
-    /// Loses this share (see [`faults::parse_percent`]) of the packets that a host sends,
-    /// and of those it is sent, at random. Takes the place of an earlier share.
-    ///
-    /// # Errors
-    /// There is no such host.
-    pub fn lose(&self, host: &str, share: u32) -> Result<()> {
-        self.host(host)?;
-        ensure!(
-            (1..=10_000).contains(&share),
-            "a share is between 1 and 10000"
-        );
-        // Not netem, which many kernels are built without.
-        let lost = format!("numgen random mod 10000 <= {} drop", share - 1);
-        let mut script = "nft add table bridge lab".to_owned();
-        for (hook, way) in [("prerouting", "iifname"), ("postrouting", "oifname")] {
-            let chain = format!("{hook}-{host}");
-            script += &format!(
-                " && nft add chain bridge lab {chain} '{{ type filter hook {hook} priority 0; }}' \
-                  && nft flush chain bridge lab {chain} \
-                  && nft add rule bridge lab {chain} {way} {host} '{lost}'"
-            );
-        }
-        self.in_switch(&script).map(drop)
-    }
-
-    /// Lets each fsync and fdatasync of the host's swarmd take so much longer.
-    ///
-    /// # Errors
-    /// There is no such host, the delay is above a minute, or the library is not built.
-    pub fn slow_disk(&self, host: &str, delay: Duration) -> Result<()> {
-        faults::set_sync_delay(&self.faults(host)?, delay)
-    }
-
-    /// Lets the host's state directory have no space left: every write to a file in it fails.
-    ///
-    /// # Errors
-    /// There is no such host, or the library is not built.
-    pub fn full_disk(&self, host: &str) -> Result<()> {
-        faults::set_full(&self.faults(host)?, true)
-    }
-
-    /// Lets the wall clock of the host's swarmd be wrong.
-    ///
-    /// # Errors
-    /// There is no such host, or the library is not built.
-    pub fn skew(&self, host: &str, skew: Skew) -> Result<()> {
-        faults::set_skew(&self.faults(host)?, skew)
-    }
-
-    /// The control file of the faults inside a host's swarmd.
-    fn faults(&self, host: &str) -> Result<PathBuf> {
-        self.host(host)?;
-        faults::library(&self.bin_dir)?;
-        let path = faults_file(host);
-        ensure!(
-            path.exists(),
-            "swarmd of {host} was started without the library of faults: stop and start it"
-        );
-        Ok(path)
-    }
-
-    /// Undoes all cuts, losses, and faults of disks and clocks.
-    ///
-    /// # Errors
-    /// `nft` failed, or a file cannot be written; the rest is undone all the same.
-    pub fn heal(&self) -> Result<()> {
-        let network = self.in_switch("nft add table bridge lab && nft delete table bridge lab");
-        let hosts = self.hosts();
-        let files = hosts.iter().map(|host| faults_file(host));
-        let cleared: Vec<_> = files
-            .filter(|file| file.exists())
-            .map(|file| faults::clear(&file))
-            .collect();
-        cleared.into_iter().collect::<Result<()>>()?;
-        network.map(drop)
-    }
-
     /// PID of the host's swarmd.
     ///
     /// # Errors
-    /// It does not run.
+    /// Fails if swarmd is not running.
     pub fn swarmd(&self, host: &str) -> Result<Pid> {
         match self.host(host)?.swarmd {
             Some(pid) if alive(pid) => Ok(Pid::from_raw(pid)),
@@ -585,15 +325,15 @@ impl Lab {
     /// PID of the process that holds the host's namespaces.
     ///
     /// # Errors
-    /// There is no such host.
+    /// Fails if there is no such host.
     pub fn holder(&self, host: &str) -> Result<i32> {
         Ok(self.host(host)?.holder)
     }
 
-    /// Lines for people: what runs.
+    /// Returns a table of the hosts and their swarmd processes.
     ///
     /// # Errors
-    /// A host is gone.
+    /// Fails if a host is gone.
     pub fn status(&self) -> Result<String> {
         let mut text = format!("registry  {REGISTRY}\n");
         for name in self.hosts() {
@@ -607,19 +347,19 @@ impl Lab {
         Ok(text)
     }
 
-    /// Ends and removes everything the lab made, and only that.
+    /// Kills the lab's processes and removes its cgroups and files.
     ///
     /// # Errors
-    /// Something resists; the rest is removed all the same.
+    /// Fails if a process, cgroup or file cannot be removed.
     pub fn down(&self) -> Result<()> {
         let mut holders: Vec<i32> = self.hosts.values().map(|host| host.holder).collect();
         if self.switch != 0 {
             holders.push(self.switch);
         }
-        // After a lab was killed, or the machine restarted, these numbers may be of other processes.
+        // The PIDs may have been reused if the lab was killed or the machine restarted.
         holders.retain(|&pid| is_holder(pid));
-        // What is killed may have forked meanwhile: look until nothing is left. By then nobody holds the
-        // namespaces any more that tell whose it is.
+        // Processes may fork while being killed, so repeat until none is left. Keep the namespaces
+        // open meanwhile: they identify the lab's processes after the holders have died.
         let mut namespaces = Namespaces::new();
         wait_until(
             Duration::from_secs(20),
@@ -650,10 +390,11 @@ impl Lab {
         })
     }
 
-    /// A line for a shell that has `docker`, and `swarm`, speak to a host; or, if `cluster`, to the whole cluster by it.
+    /// Returns shell commands that point `docker` and `swarm` at a host. With `cluster`, `docker`
+    /// uses the host's cluster-wide socket.
     ///
     /// # Errors
-    /// There is no such host.
+    /// Fails if there is no such host.
     pub fn env(&self, name: &str, cluster: bool) -> Result<String> {
         self.host(name)?;
         let run = host_dir(name).join("run");
@@ -677,10 +418,10 @@ impl Lab {
         Ok(())
     }
 
-    /// What a script writes that is run on the switch, at 172.30.99.254: outside of the cluster.
+    /// Runs a script on the switch (172.30.99.254, outside the cluster) and returns its output.
     ///
     /// # Errors
-    /// It fails; the error has what it said.
+    /// Fails if the script fails; the error includes its standard error.
     pub fn in_switch(&self, script: &str) -> Result<String> {
         let mut command = Command::new("sh");
         enter(&mut command, self.switch)?;
@@ -696,77 +437,16 @@ impl Lab {
     /// The switch's network namespace.
     ///
     /// # Errors
-    /// The lab is not up.
+    /// Fails if the lab is not up.
     pub fn switch_netns(&self) -> Result<fs::File> {
         let path = format!("/proc/{}/ns/net", self.switch);
         fs::File::open(&path).with_context(|| format!("opening {path}"))
     }
 
-    fn add_host(&mut self, number: usize) -> Result<()> {
-        let name = format!("h{number}");
-        let addr = format!("{SUBNET}.{number}");
-        let dir = host_dir(&name);
-        let mut binds = Vec::new();
-        for (own, place) in [
-            ("run", "/run/swarm"),
-            ("lib", "/var/lib/swarm"),
-            ("etc", "/etc/swarm"),
-            // For `ip netns` on a host: it names namespaces by files there.
-            ("netns", "/run/netns"),
-        ] {
-            fs::create_dir_all(dir.join(own))?;
-            // Mount points; empty directories of the machine itself.
-            fs::create_dir_all(place)?;
-            binds.push((dir.join(own), PathBuf::from(place)));
-        }
-        let mirror = match self.short_names {
-            true => format!("registry-mirrors = [\"http://{REGISTRY}\"]\n"),
-            false => String::new(),
-        };
-        fs::write(
-            dir.join("etc/swarmd.toml"),
-            format!(
-                "insecure-registries = [\"{REGISTRY}\"]\n{mirror}cgroup-parent = \"{}\"\n",
-                cgroup(&name)
-            ),
-        )?;
-        fs::write(
-            dir.join("resolv.conf"),
-            format!("nameserver {SUBNET}.254\n"),
-        )?;
-        binds.push((dir.join("resolv.conf"), PathBuf::from("/etc/resolv.conf")));
-        let holder = hold(&name, &binds)?;
-        self.hosts.insert(
-            name.clone(),
-            Host {
-                holder,
-                swarmd: None,
-                addr: addr.clone(),
-                bin_dir: None,
-            },
-        );
-        self.save()?;
-        self.in_switch(&format!(
-            "ip link add {name} type veth peer name eth0 netns {holder} && \
-             ip link set {name} master br0 up"
-        ))?;
-        let script = format!(
-            "ip link set lo up && ip link set eth0 up && ip addr add {addr}/24 dev eth0 && \
-             ip route add default via {SUBNET}.254"
-        );
-        let output = self.run(&name, &["sh", "-c", &script])?;
-        ensure!(
-            output.status.success(),
-            "setting up {name}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        Ok(())
-    }
-
     /// PIDs of the programs of this name that run on the switch: "docker-registry", "dnsmasq".
     ///
     /// # Errors
-    /// `/proc` cannot be read.
+    /// Fails if `/proc` cannot be read.
     pub fn processes_on_switch(&self, program: &str) -> Result<Vec<i32>> {
         let named = |pid: &i32| {
             fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|comm| {
@@ -777,74 +457,12 @@ impl Lab {
         let all = processes_in(&namespaces_of(&[self.switch])?)?;
         Ok(all.into_iter().filter(named).collect())
     }
-
-    /// Starts the registry, and returns when it answers.
-    ///
-    /// # Errors
-    /// It runs already, or does not answer.
-    pub fn start_registry(&self) -> Result<()> {
-        let config = lab_dir().join("registry.yml");
-        fs::write(
-            &config,
-            format!(
-                "version: 0.1\nlog: {{level: warn}}\n\
-                 storage: {{filesystem: {{rootdirectory: {IMAGE_DIR}/registry}}}}\n\
-                 http: {{addr: {REGISTRY}}}\n"
-            ),
-        )?;
-        self.spawn_on_switch("docker-registry", &["serve", &config.to_string_lossy()])?;
-        wait_until(Duration::from_secs(20), "the registry answers", || {
-            Ok(self
-                .in_switch(&format!("curl -sf -o /dev/null http://{REGISTRY}/v2/"))
-                .is_ok()
-                .then_some(()))
-        })
-    }
-
-    fn start_names(&self) -> Result<()> {
-        // Answers for the names outside the cluster.
-        self.spawn_on_switch(
-            "dnsmasq",
-            &[
-                "--keep-in-foreground",
-                "--no-resolv",
-                "--no-hosts",
-                "--pid-file=",
-                "--user=root",
-                "--bind-interfaces",
-                "--listen-address=172.30.99.254",
-                "--address=/registry.lab/172.30.99.254",
-            ],
-        )
-    }
-
-    fn spawn_on_switch(&self, program: &str, args: &[&str]) -> Result<()> {
-        let log = fs::File::create(lab_dir().join(format!("{program}.log")))?;
-        let mut command = Command::new(program);
-        enter(&mut command, self.switch)?;
-        let path = std::env::var("PATH").unwrap_or_default();
-        command
-            .args(args)
-            .env("PATH", format!("/usr/sbin:/sbin:{path}"))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
-        unsafe {
-            command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(Into::into));
-        }
-        let child = command
-            .spawn()
-            .with_context(|| format!("starting {program}; is its Debian package installed?"))?;
-        reap_later(child);
-        Ok(())
-    }
 }
 
 /// Names and references of the images that the registry serves.
 ///
 /// # Errors
-/// The images are not made yet.
+/// Fails if the images are not made yet.
 pub fn images() -> Result<Vec<String>> {
     let text = fs::read_to_string(Path::new(IMAGE_DIR).join("images"))
         .map_err(|_| anyhow!("the images are not made yet: run `deploy/images`"))?;
@@ -852,60 +470,6 @@ pub fn images() -> Result<Vec<String>> {
         .lines()
         .map(|name| format!("{REGISTRY}/{name}"))
         .collect())
-}
-
-/// Calls `look` until it returns a value. Its errors are retried.
-///
-/// A call usually starts a program, so the pause grows with the wait, up to a quarter of a second. Use [`time_until`]
-/// where the duration is measured.
-///
-/// # Errors
-/// Nothing was found within `limit`; the error has `what` and the last failure.
-pub fn wait_until<T>(
-    limit: Duration,
-    what: &str,
-    look: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    poll(limit, what, Duration::from_millis(250), look)
-}
-
-/// Like [`wait_until`], with the shortest pause throughout.
-///
-/// # Errors
-/// As [`wait_until`].
-pub fn time_until<T>(
-    limit: Duration,
-    what: &str,
-    look: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    poll(limit, what, POLL_PAUSE_MIN, look)
-}
-
-const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
-
-fn poll<T>(
-    limit: Duration,
-    what: &str,
-    pause_max: Duration,
-    mut look: impl FnMut() -> Result<Option<T>>,
-) -> Result<T> {
-    let begin = Instant::now();
-    let end = begin + limit;
-    loop {
-        ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
-        let last = match look() {
-            Ok(Some(found)) => return Ok(found),
-            Ok(None) => None,
-            Err(error) => Some(error),
-        };
-        if Instant::now() > end {
-            return match last {
-                Some(error) => Err(error.context(format!("waited {limit:?} until {what}"))),
-                None => Err(anyhow!("waited {limit:?} in vain until {what}")),
-            };
-        }
-        std::thread::sleep((begin.elapsed() / 4).clamp(POLL_PAUSE_MIN, pause_max));
-    }
 }
 
 /// Name of the lab's directory, and of the cgroup (in each hierarchy) that its containers are in:
@@ -944,7 +508,7 @@ pub fn host_dir(host: &str) -> PathBuf {
     lab_dir().join(host)
 }
 
-/// What the host's swarmd reads its faults from.
+/// Returns the path of the host's fault control file.
 fn faults_file(host: &str) -> PathBuf {
     host_dir(host).join("faults")
 }

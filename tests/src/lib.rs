@@ -1,4 +1,4 @@
-//! Whole clusters on one machine: hosts in network namespaces, faults on purpose.
+//! Test harness for whole clusters on one machine, with network namespaces and fault injection.
 //!
 //! [`lab`] makes and removes the hosts; `deploy/lab` is its command line, and
 //! the cluster tests and benches use it as a library, through [`cluster`].
@@ -10,10 +10,10 @@ pub mod compare;
 pub mod engine;
 pub mod faults;
 #[cfg(feature = "measure")]
-pub mod fire;
+pub mod false_alarms;
 pub mod lab;
 #[cfg(feature = "measure")]
-pub mod linearize;
+pub mod linearizability;
 pub mod load;
 #[cfg(feature = "measure")]
-pub mod museum;
+pub mod bug_injection;

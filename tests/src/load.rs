@@ -1,4 +1,4 @@
-//! People who use a cluster while a test changes it: one who fetches pages, one who writes.
+//! Background clients that send HTTP requests or create services while a test changes the cluster.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,36 +10,36 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::Mutex;
 
-use crate::cluster::{Cluster, PATIENCE, busybox};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use crate::lab::{Lab, wait_until};
 
-/// Fetches a page by name in a container, without pause, until it is told to stop.
+/// Fetches a URL in a loop from inside a container until stopped.
 pub struct Fetcher {
     child: std::process::Child,
-    /// The container's first process: while the fetcher runs, its sandbox has others too.
+    /// PID of the container's first process, looked up before the fetcher adds other processes.
     container: String,
 }
 
 impl Fetcher {
-    /// In `task` of `host`; results are counted in the container's /tmp.
+    /// Starts fetching in `task` on `host`. Results are counted in the container's /tmp.
     ///
     /// # Errors
-    /// The container is not there.
+    /// Fails if the container is not there.
     pub fn start(cluster: &Cluster, host: &str, task: &str, url: &str) -> Result<Self> {
         Self::run(cluster, host, task, "", url)
     }
 
-    /// The same by an address that it asks `name` for once a second, and uses until then.
+    /// Like [`Fetcher::start`], but resolves `name` once a second and caches the address.
     ///
     /// # Errors
-    /// The container is not there.
-    pub fn remembering(cluster: &Cluster, host: &str, task: &str, name: &str) -> Result<Self> {
-        let ask = format!(
+    /// Fails if the container is not there.
+    pub fn with_cached_dns(cluster: &Cluster, host: &str, task: &str, name: &str) -> Result<Self> {
+        let resolve = format!(
             "now=$(date +%s); if [ \"$now\" != \"$at\" ]; then \
                at=$now; addr=$(ping -c 1 -W 1 {name} | sed -n '1s/.*(\\([0-9.]*\\)).*/\\1/p'); \
              fi;"
         );
-        Self::run(cluster, host, task, &ask, "http://$addr")
+        Self::run(cluster, host, task, &resolve, "http://$addr")
     }
 
     fn run(cluster: &Cluster, host: &str, task: &str, before: &str, url: &str) -> Result<Self> {
@@ -49,7 +49,7 @@ impl Fetcher {
                if timeout 5 wget -qO- {url} >/dev/null 2>>/tmp/why; then echo >>/tmp/good; else date >>/tmp/bad; fi; \
              done"
         );
-        // Not through swarmd, which the test kills: straight into the container.
+        // Enter the container directly, because the test may kill swarmd.
         let pid = container_pid(cluster, host, task)?;
         let child = cluster
             .command(host, "nsenter")?
@@ -62,10 +62,10 @@ impl Fetcher {
         })
     }
 
-    /// Good and failed fetches, and why they failed.
+    /// Stops fetching. Returns the numbers of successes and failures, and the error messages.
     ///
     /// # Errors
-    /// The container has gone.
+    /// Fails if the container has gone.
     pub fn stop(mut self, cluster: &Cluster, host: &str) -> Result<(usize, usize, String)> {
         let pid = self.container.clone();
         let read = |script: &str| {
@@ -88,7 +88,7 @@ impl Fetcher {
 /// The first process of a task's container.
 ///
 /// # Errors
-/// There is no such task, or nothing runs in it.
+/// Fails if there is no such task, or nothing runs in it.
 pub fn container_pid(cluster: &Cluster, host: &str, task: &str) -> Result<String> {
     let id = cluster
         .tasks("h1", task.split('.').next().unwrap_or_default())
@@ -97,7 +97,7 @@ pub fn container_pid(cluster: &Cluster, host: &str, task: &str) -> Result<String
         .find(|line| line.name == task)
         .context("no such task")?
         .id;
-    // The sandbox is named after the task; whoever is in it belongs to the container.
+    // The sandbox is named after the task, and every process in it belongs to the container.
     let script = format!(
         "want=$(stat -Lc %i /run/swarm/netns/{id}); for p in /proc/[0-9]*; do \
            [ \"$(stat -Lc %i $p/ns/net 2>/dev/null)\" = \"$want\" ] && basename $p; done | sort -n | head -n 1"
@@ -107,14 +107,14 @@ pub fn container_pid(cluster: &Cluster, host: &str, task: &str) -> Result<String
     Ok(pid)
 }
 
-/// Creates services without tasks, one after the other, until it is told to stop.
+/// Creates services without tasks in a loop until stopped.
 pub struct Writer {
     written: Arc<Mutex<Written>>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Result<()>>,
 }
 
-/// What was acknowledged.
+/// The acknowledged writes.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
     /// Names of the services.
@@ -124,7 +124,7 @@ pub struct Written {
 }
 
 impl Writer {
-    /// Asks these hosts in turn. What is not answered well is not counted.
+    /// Starts writing through these hosts in turn. Failed writes are not counted.
     #[must_use]
     pub fn start(cluster: &Cluster, hosts: &[&str]) -> Self {
         let (lab, image) = (Lab::clone(cluster), busybox());
@@ -174,20 +174,20 @@ impl Writer {
     /// Returns when `count` more services were acknowledged.
     ///
     /// # Errors
-    /// Not within [`PATIENCE`].
+    /// Fails after [`WAIT_TIMEOUT`].
     pub fn wait_for(&self, count: usize) -> Result<()> {
         let wanted = self.written.lock().services.len() + count;
         wait_until(
-            PATIENCE,
+            WAIT_TIMEOUT,
             &format!("{count} more writes are acknowledged"),
             || Ok((self.written.lock().services.len() >= wanted).then_some(())),
         )
     }
 
-    /// What was acknowledged so far.
+    /// Stops writing and returns the acknowledged writes.
     ///
     /// # Errors
-    /// A command could not be run.
+    /// Fails if a command could not be run.
     pub fn stop(self) -> Result<Written> {
         self.stop.store(true, Ordering::Relaxed);
         let ended = self.thread.join();
@@ -198,10 +198,10 @@ impl Writer {
 }
 
 impl Written {
-    /// Fails if one of the services is not there, as `host` sees it.
+    /// Checks that `host` lists every acknowledged service.
     ///
     /// # Errors
-    /// It names those that are lost.
+    /// Fails with the names of the missing services.
     pub fn check(&self, cluster: &Cluster, host: &str) -> Result<()> {
         let listed = cluster.swarm(host, &["service", "ls", "--format", "{{.Name}}"])?;
         let listed: std::collections::BTreeSet<&str> = listed.lines().collect();
@@ -213,27 +213,26 @@ impl Written {
     }
 }
 
-/// People outside of the cluster who fetch a page from its ports, without pause: some by the same connection
-/// again and again, some by a new one each time.
-pub struct Callers {
+/// HTTP clients outside the cluster that continuously fetch a page from published ports.
+pub struct ExternalClients {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Called>>,
-    pulse: JoinHandle<()>,
+    threads: Vec<JoinHandle<RequestResults>>,
+    detector: JoinHandle<()>,
 }
 
-/// Knows when the whole machine stood still, as a virtual one does while it is moved or saved: time limits pass
-/// meanwhile, and nobody can keep to them.
+/// Detects pauses of the whole machine, such as a VM migration or snapshot. Timeouts during a pause
+/// do not count as failures.
 #[derive(Clone, Default)]
-struct Pulse(Arc<Mutex<Option<Instant>>>);
+struct PauseDetector(Arc<Mutex<Option<Instant>>>);
 
-impl Pulse {
+impl PauseDetector {
     /// Longer than a busy machine keeps a thread from running.
     const PAUSE: Duration = Duration::from_secs(2);
 
-    fn beat(&self, stop: &AtomicBool) {
+    fn watch(&self, stop: &AtomicBool) {
         let mut last = Instant::now();
         while !stop.load(Ordering::Relaxed) {
-            std::thread::sleep(PACE);
+            std::thread::sleep(REQUEST_INTERVAL);
             if last.elapsed() > Self::PAUSE {
                 *self.0.lock() = Some(Instant::now());
             }
@@ -241,18 +240,18 @@ impl Pulse {
         }
     }
 
-    fn stood_still_since(&self, begin: Instant) -> bool {
-        // The thread that notes it wakes up at the same time as whoever asks.
-        std::thread::sleep(PACE * 5);
+    fn paused_since(&self, begin: Instant) -> bool {
+        // The detector thread resumes at the same time as the caller; let it record the pause.
+        std::thread::sleep(REQUEST_INTERVAL * 5);
         self.0.lock().is_some_and(|end| end > begin)
     }
 }
 
-/// Good answers, and why the others failed.
-type Called = (usize, Vec<String>);
+/// Number of successful requests, and the errors of the others.
+type RequestResults = (usize, Vec<String>);
 
 /// Between two requests of one caller.
-const PACE: Duration = Duration::from_millis(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 /// Much longer than a busy machine delays the server, and shorter than the pauses that the drain allows for.
 const TRANSIT: Duration = Duration::from_millis(200);
 
@@ -267,100 +266,100 @@ enum Client {
     Distant,
 }
 
-impl Callers {
-    /// One of each kind for each door ("address:port").
+impl ExternalClients {
+    /// Starts one keep-alive and one one-shot client for each "address:port".
     ///
     /// # Errors
-    /// The lab is not up.
-    pub fn start(cluster: &Cluster, doors: &[String]) -> Result<Self> {
-        Self::of(cluster, doors, [Client::KeepAlive, Client::OneShot])
+    /// Fails if the lab is not up.
+    pub fn start(cluster: &Cluster, addrs: &[String]) -> Result<Self> {
+        Self::of(cluster, addrs, [Client::KeepAlive, Client::OneShot])
     }
 
     /// Two keep-alive clients for each "address:port" that always have a request in transit or in progress.
     ///
     /// # Errors
-    /// The lab is not up.
-    pub fn distant(cluster: &Cluster, doors: &[String]) -> Result<Self> {
-        Self::of(cluster, doors, [Client::Distant; 2])
+    /// Fails if the lab is not up.
+    pub fn distant(cluster: &Cluster, addrs: &[String]) -> Result<Self> {
+        Self::of(cluster, addrs, [Client::Distant; 2])
     }
 
-    fn of(cluster: &Cluster, doors: &[String], clients: [Client; 2]) -> Result<Self> {
+    fn of(cluster: &Cluster, addrs: &[String], clients: [Client; 2]) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
-        let pulse = Pulse::default();
+        let detector = PauseDetector::default();
         let mut threads = Vec::new();
-        for (door, client) in doors.iter().flat_map(|door| clients.map(|it| (door, it))) {
-            let (netns, stop, pulse) = (cluster.switch_netns()?, stop.clone(), pulse.clone());
-            let door = door.parse()?;
+        for (addr, client) in addrs.iter().flat_map(|addr| clients.map(|it| (addr, it))) {
+            let (netns, stop, detector) = (cluster.switch_netns()?, stop.clone(), detector.clone());
+            let addr = addr.parse()?;
             threads.push(std::thread::spawn(move || {
                 if let Err(error) = nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET) {
                     return (0, vec![format!("entering the switch: {error}")]);
                 }
-                call(door, client, &stop, &pulse)
+                call(addr, client, &stop, &detector)
             }));
         }
-        let pulse = std::thread::spawn({
+        let detector = std::thread::spawn({
             let stop = stop.clone();
-            move || pulse.beat(&stop)
+            move || detector.watch(&stop)
         });
         Ok(Self {
             stop,
             threads,
-            pulse,
+            detector,
         })
     }
 
-    /// How many requests were answered, and why the others failed.
+    /// Stops the clients. Returns the number of successes and the errors.
     ///
     /// # Errors
-    /// A caller has panicked.
-    pub fn stop(self) -> Result<Called> {
+    /// Fails if a caller has panicked.
+    pub fn stop(self) -> Result<RequestResults> {
         self.stop.store(true, Ordering::Relaxed);
         let (mut good, mut bad) = (0, Vec::new());
         for thread in self.threads {
-            let called = thread
+            let results = thread
                 .join()
                 .map_err(|_| anyhow!("a caller has panicked"))?;
-            good += called.0;
-            bad.extend(called.1);
+            good += results.0;
+            bad.extend(results.1);
         }
-        let ended = self.pulse.join();
+        let ended = self.detector.join();
         ended.map_err(|_| anyhow!("the pulse has panicked"))?;
         Ok((good, bad))
     }
 }
 
-fn call(door: std::net::SocketAddr, client: Client, stop: &AtomicBool, pulse: &Pulse) -> Called {
-    let keeps = client != Client::OneShot;
+fn call(addr: std::net::SocketAddr, client: Client, stop: &AtomicBool, detector: &PauseDetector) -> RequestResults {
+    let keep_alive = client != Client::OneShot;
     let (transit, pause) = match client {
         Client::Distant => (TRANSIT, Duration::ZERO),
-        _ => (Duration::ZERO, PACE),
+        _ => (Duration::ZERO, REQUEST_INTERVAL),
     };
     let (mut good, mut bad) = (0, Vec::new());
     let mut open: Option<TcpStream> = None;
     while !stop.load(Ordering::Relaxed) {
         let begin = Instant::now();
-        // As clients do: a connection that was closed while nobody used it is no failure.
+        // Like real clients, do not count a connection that was closed while idle as a failure.
         let reused = open.take().filter(|stream| !has_ended(stream));
         std::thread::sleep(transit);
-        let kind = match (keeps, &reused) {
+        let kind = match (keep_alive, &reused) {
             (false, _) => "a new connection",
             (true, None) => "a new connection to keep",
             (true, Some(_)) => "a kept connection",
         };
-        let asked = reused
-            .map_or_else(|| connect(door), Ok)
+        let result = reused
+            .map_or_else(|| connect(addr), Ok)
             .and_then(|mut stream| {
-                get(&mut stream, keeps)?;
+                get(&mut stream, keep_alive)?;
                 Ok(stream)
             });
-        match asked {
+        match result {
             Ok(stream) => {
                 good += 1;
-                open = Some(stream).filter(|_| keeps);
+                open = Some(stream).filter(|_| keep_alive);
             }
-            Err(_) if pulse.stood_still_since(begin) => {}
+            Err(_) if detector.paused_since(begin) => {}
             Err(error) => bad.push(format!(
-                "{door} by {kind} after {:?}: {error}",
+                "{addr} by {kind} after {:?}: {error}",
                 begin.elapsed()
             )),
         }
@@ -369,9 +368,9 @@ fn call(door: std::net::SocketAddr, client: Client, stop: &AtomicBool, pulse: &P
     (good, bad)
 }
 
-fn connect(door: std::net::SocketAddr) -> std::io::Result<TcpStream> {
+fn connect(addr: std::net::SocketAddr) -> std::io::Result<TcpStream> {
     let limit = Duration::from_secs(5);
-    let stream = TcpStream::connect_timeout(&door, limit)?;
+    let stream = TcpStream::connect_timeout(&addr, limit)?;
     stream.set_read_timeout(Some(limit))?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -386,20 +385,20 @@ fn has_ended(stream: &TcpStream) -> bool {
 }
 
 /// Fetches a short page and reads all of it.
-fn get(stream: &mut TcpStream, keeps: bool) -> std::io::Result<()> {
-    let connection = if keeps { "keep-alive" } else { "close" };
+fn get(stream: &mut TcpStream, keep_alive: bool) -> std::io::Result<()> {
+    let connection = if keep_alive { "keep-alive" } else { "close" };
     write!(
         stream,
         "GET /host HTTP/1.1\r\nHost: web\r\nConnection: {connection}\r\n\r\n"
     )?;
-    let (mut said, mut buffer) = (Vec::new(), [0; 4096]);
+    let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
     loop {
         let length = stream.read(&mut buffer)?;
         if length == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        said.extend(&buffer[..length]);
-        let text = String::from_utf8_lossy(&said);
+        received.extend(&buffer[..length]);
+        let text = String::from_utf8_lossy(&received);
         let Some((head, body)) = text.split_once("\r\n\r\n") else {
             continue;
         };

@@ -1,5 +1,5 @@
-//! A manager's API as the bench speaks it: over the local socket of a host, or over mTLS as that
-//! host's node. Watches instead of asking again and again, so that measuring costs nothing.
+//! Control API client for the benchmarks, over a host's local socket or over mTLS with that host's
+//! identity. Uses watches, since polling would add load to the measurement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -21,8 +21,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::lab::host_dir;
 
-/// Nothing that is measured takes longer.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for any measured operation.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The Control API of one manager.
 #[derive(Clone, Debug)]
@@ -31,13 +31,13 @@ pub struct Api {
 }
 
 impl Api {
-    /// Through the local socket of a lab's host.
+    /// Connects through the local socket of a lab host.
     #[must_use]
     pub fn local(host: &str) -> Self {
         Self::over(Self::channel(host))
     }
 
-    /// Over any connection to a manager.
+    /// Uses an existing connection to a manager.
     #[must_use]
     pub fn over(channel: Channel) -> Self {
         Self {
@@ -45,7 +45,7 @@ impl Api {
         }
     }
 
-    /// The local socket of a lab's host.
+    /// Returns a lazy channel to the local socket of a lab host.
     #[must_use]
     pub fn channel(host: &str) -> Channel {
         let path = host_dir(host).join("run/swarm.sock");
@@ -56,7 +56,7 @@ impl Api {
         Endpoint::from_static("http://swarmd").connect_with_connector_lazy(connector)
     }
 
-    /// The client itself.
+    /// Returns the underlying gRPC client.
     pub fn control(&mut self) -> &mut ControlClient<Channel> {
         &mut self.control
     }
@@ -64,7 +64,7 @@ impl Api {
     /// The ID of a network.
     ///
     /// # Errors
-    /// There is none of this name.
+    /// Fails if no network has this name.
     pub async fn network(&mut self, name: &str) -> Result<String> {
         let listed = self.control.list_networks(ListNetworksRequest::default());
         let networks = listed.await?.into_inner().networks;
@@ -83,17 +83,17 @@ impl Api {
     /// Creates a service.
     ///
     /// # Errors
-    /// It is refused.
+    /// Fails if the manager rejects the request.
     pub async fn create(&mut self, spec: ServiceSpec) -> Result<Service> {
         let request = CreateServiceRequest { spec: Some(spec) };
         let created = self.control.create_service(request).await?.into_inner();
         created.service.context("a service")
     }
 
-    /// Follows all tasks from now on.
+    /// Starts watching all tasks.
     ///
     /// # Errors
-    /// The manager does not answer.
+    /// Fails if the manager does not answer.
     pub async fn tasks(&mut self) -> Result<Tasks> {
         let request = WatchRequest {
             kinds: vec![ObjectKind::Task.into()],
@@ -110,7 +110,7 @@ impl Api {
     /// Removes a service.
     ///
     /// # Errors
-    /// It is refused.
+    /// Fails if the manager rejects the request.
     pub async fn remove(&mut self, service: &str) -> Result<()> {
         let request = RemoveServiceRequest {
             r#ref: service.to_owned(),
@@ -119,10 +119,10 @@ impl Api {
         Ok(())
     }
 
-    /// Writes a service's spec, expecting its version.
+    /// Updates a service's spec, conditional on its current version.
     ///
     /// # Errors
-    /// It is refused, or its outcome is not known.
+    /// Fails if the update is rejected or its outcome is unknown.
     pub async fn update(&mut self, service: &Service) -> Result<Service, tonic::Status> {
         let version = service.meta.as_ref().and_then(|meta| meta.version);
         let request = UpdateServiceRequest {
@@ -138,12 +138,12 @@ impl Api {
 #[derive(Debug)]
 pub struct Tasks {
     watch: Streaming<WatchMessage>,
-    /// Task → name of its service, and its node.
+    /// Service name and node ID, by task ID.
     running: BTreeMap<String, (String, String)>,
 }
 
 impl Tasks {
-    /// Takes one message in; true if it ends the snapshot.
+    /// Applies the next watch message. Returns true if it completes the initial snapshot.
     async fn next(&mut self) -> Result<bool> {
         let message = self.watch.message().await?;
         let message = message.context("the manager has ended the watch")?;
@@ -167,10 +167,10 @@ impl Tasks {
         Ok(message.snapshot_done)
     }
 
-    /// Returns when the nodes of a service's running tasks are as wanted.
+    /// Waits until the node IDs of a service's running tasks satisfy `wanted`.
     ///
     /// # Errors
-    /// Not in time.
+    /// Fails on timeout.
     pub async fn until(&mut self, service: &str, wanted: impl Fn(&[&str]) -> bool) -> Result<()> {
         self.watch_for(service, |running| {
             let nodes: Vec<&str> = running.iter().map(|(_, node)| *node).collect();
@@ -179,10 +179,10 @@ impl Tasks {
         .await
     }
 
-    /// Returns when as many tasks of a service run as now, and none of those that run now.
+    /// Waits until every running task of a service has been replaced.
     ///
     /// # Errors
-    /// Not in time.
+    /// Fails on timeout.
     pub async fn until_replaced(&mut self, service: &str) -> Result<()> {
         let named = |(_, (name, _)): &(&String, &(String, String))| name == service;
         let running = self.running.iter().filter(named);
@@ -193,7 +193,7 @@ impl Tasks {
         .await
     }
 
-    /// Returns when a service's running tasks, each with its node, are as wanted.
+    /// Waits until a service's running (task ID, node ID) pairs satisfy `wanted`.
     async fn watch_for(
         &mut self,
         service: &str,
@@ -212,16 +212,16 @@ impl Tasks {
                 self.next().await?;
             }
         };
-        tokio::time::timeout(PATIENCE, wait)
+        tokio::time::timeout(WAIT_TIMEOUT, wait)
             .await
             .with_context(|| format!("the tasks of {service} do not run as they should"))?
     }
 }
 
-/// The node of a lab's host, as its own certificate says: what it may, the bench may.
+/// Loads a lab host's TLS identity, which gives the benchmark that node's permissions.
 ///
 /// # Errors
-/// The host is in no cluster.
+/// Fails if the host is in no cluster.
 pub fn identity_of(host: &str) -> Result<Arc<Identity>> {
     let store = KeyStore::new(host_dir(host).join("lib/certificates"));
     let stored = store.load()?;
@@ -229,7 +229,7 @@ pub fn identity_of(host: &str) -> Result<Arc<Identity>> {
     Ok(Identity::new(stored.material)?)
 }
 
-/// A service of so many replicas of an image, on a network.
+/// Builds the spec of a replicated service.
 #[must_use]
 pub fn service(name: &str, replicas: u64, image: &str, networks: &[&str]) -> ServiceSpec {
     ServiceSpec {
@@ -264,10 +264,10 @@ pub fn service(name: &str, replicas: u64, image: &str, networks: &[&str]) -> Ser
     }
 }
 
-/// Gives a service's spec a label of this value.
+/// Sets the label `value` in a service's spec.
 ///
 /// # Errors
-/// It has no spec.
+/// Fails if the service has no spec or no name.
 pub fn relabel(service: &mut Service, value: String) -> Result<()> {
     let spec = service.spec.as_mut().context("a spec")?;
     let annotations = spec.annotations.as_mut().context("a name")?;

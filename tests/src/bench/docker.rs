@@ -1,4 +1,4 @@
-//! The same services with Docker Swarm, where `dockerd` is installed: three engines on the lab's hosts.
+//! Runs the service benchmarks against Docker Swarm, with three engines on lab hosts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,12 +14,12 @@ use crate::lab::time_until;
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// An engine does not start, or a service does not run.
+/// Fails if an engine does not start, or a service does not run.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
-    let mut section = Section::of_figures("Docker Swarm, in s");
+    let mut section = Section::with_percentiles("Docker Swarm, in s");
     if !bench.with_docker {
         section.note("Not measured: `--with-docker` was not given.");
         report.add(section);
@@ -34,7 +34,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         return Ok(());
     };
     let mut conditions = Conditions::default();
-    conditions.look()?;
+    conditions.sample()?;
     let mut cluster = Cluster::unformed(3)?;
     for host in HOSTS {
         cluster.stop(host)?;
@@ -56,7 +56,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         docker(host, &["swarm", "join", "--token", token.trim(), &addr])?;
     }
     formed.push(start.elapsed().as_secs_f64());
-    section.figure("three managers formed, from running engines", &formed, None);
+    section.add_samples("three managers formed, from running engines", &formed, None);
     docker("h1", &["network", "create", "--driver", "overlay", "net"])?;
     for host in HOSTS {
         docker(host, &["pull", "-q", &nginx()])?;
@@ -113,18 +113,18 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
             })?;
             removals.push(start.elapsed().as_secs_f64());
         }
-        section.figure(
+        section.add_samples(
             &format!("service create, {replicas} → Running"),
             &creates,
             None,
         );
-        section.figure(&format!("service rm, {replicas} → gone"), &removals, None);
+        section.add_samples(&format!("service rm, {replicas} → gone"), &removals, None);
     }
     section.note(String::from_utf8_lossy(&version.stdout).trim().to_owned());
     // The engines end before their hosts do.
     drop(engines);
-    conditions.look()?;
-    section.under(conditions);
+    conditions.sample()?;
+    section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! How long writes stand still when the leader dies, and when it hands over.
+//! Measures how long writes stall when the leader dies or transfers leadership.
 //!
-//! One writer writes through a follower without pause; what counts is when its next write is
-//! acknowledged, and the longest time between two acknowledgements.
+//! One client writes continuously through a follower. The results are the time to its next
+//! acknowledgement and the longest gap between two acknowledgements.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,32 +12,32 @@ use parking_lot::Mutex;
 use swarm_proto::v1::{GetServiceRequest, Service};
 use tokio::task::JoinHandle;
 
-use super::api::{Api, PATIENCE, relabel, service};
+use super::api::{Api, WAIT_TIMEOUT, relabel, service};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::{Bench, block_on, leader};
 use crate::cluster::Cluster;
 
-/// Deaths of a leader, at least, so that the 99th percentile is worth something.
+/// Default number of leader kills: enough for a meaningful 99th percentile.
 const KILLS: usize = 20;
 const HAND_OVERS: usize = 5;
-/// Writing goes on for so long after the hand-over, to see all of the gap.
-const AFTER: Duration = Duration::from_millis(1500);
-/// Before a write whose outcome is not known is looked at.
-const BREATH: Duration = Duration::from_millis(2);
+/// How long writes continue after a leadership transfer, to capture the whole gap.
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
+/// Polling interval, and delay before re-reading after a failed write.
+const RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A step of the cluster failed.
+/// Fails if a cluster operation fails.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
-    let mut section = Section::of_figures("Leaders, in s");
+    conditions.sample()?;
+    let mut section = Section::with_percentiles("Leaders, in s");
     let measured = measure(bench, &mut section);
-    conditions.look()?;
-    section.under(conditions);
-    // What was measured before a step failed counts.
+    conditions.sample()?;
+    section.set_conditions(conditions);
+    // Report partial results even if a step failed.
     report.add(section);
     measured
 }
@@ -54,21 +54,21 @@ fn measure(bench: &Bench, section: &mut Section) -> Result<()> {
         let (old, writer) = pair(&cluster, round)?;
         kills.push(killed(&mut cluster, &old, &writer)?);
         cluster.start(&old)?;
-        cluster.wait_ready(crate::cluster::PATIENCE)?;
+        cluster.wait_ready(crate::cluster::WAIT_TIMEOUT)?;
     }
-    section.figure(
+    section.add_samples(
         "leader killed → next write acknowledged",
         &kills,
         Some(Goal::AtMost(0.6)),
     );
     let (mut stops, mut demotions) = (Samples::default(), Samples::default());
     let handed = hand_overs(bench, &mut cluster, &mut stops, &mut demotions);
-    section.figure(
+    section.add_samples(
         "leader stopped: longest gap between acknowledged writes",
         &stops,
         Some(Goal::AtMost(0.05)),
     );
-    section.figure(
+    section.add_samples(
         "leader demoted: longest gap between acknowledged writes",
         &demotions,
         Some(Goal::AtMost(0.05)),
@@ -92,7 +92,7 @@ fn hand_overs(
         let (old, writer) = pair(cluster, round)?;
         stops.push(gap(&writer, || cluster.stop(&old))?);
         cluster.start(&old)?;
-        cluster.wait_ready(crate::cluster::PATIENCE)?;
+        cluster.wait_ready(crate::cluster::WAIT_TIMEOUT)?;
         let (old, writer) = pair(cluster, round)?;
         demotions.push(gap(&writer, || {
             cluster.swarm(&writer, &["node", "demote", &old]).map(drop)
@@ -100,9 +100,9 @@ fn hand_overs(
         wait_managers(cluster, &writer, 2)?;
         cluster.swarm(&writer, &["node", "promote", &old])?;
         wait_managers(cluster, &writer, 3)?;
-        // The leader counts on it a little before it answers itself.
+        // The leader lists the node as a manager shortly before the node serves requests.
         crate::lab::wait_until(
-            crate::cluster::PATIENCE,
+            crate::cluster::WAIT_TIMEOUT,
             "the promoted manager answers",
             || {
                 let answer = cluster.run(&old, &["swarm", "node", "ls"])?;
@@ -122,13 +122,13 @@ fn pair(cluster: &Cluster, round: usize) -> Result<(String, String)> {
     Ok((leader, writer))
 }
 
-/// From the death of the leader to the next acknowledgement of the writer.
+/// Kills the leader and returns the seconds until the next acknowledged write.
 fn killed(cluster: &mut Cluster, leader: &str, writer: &str) -> Result<f64> {
     block_on(async {
-        let writer = Writing::start(writer).await?;
+        let writer = ContinuousWriter::start(writer).await?;
         let start = Instant::now();
         cluster.kill(leader)?;
-        // What was under way when it died may still have been acknowledged by it.
+        // The old leader may still have acknowledged a write that was in flight.
         let next = writer.acknowledged_after(Instant::now()).await?;
         writer.stop().await;
         Ok(next.duration_since(start).as_secs_f64())
@@ -138,11 +138,11 @@ fn killed(cluster: &mut Cluster, leader: &str, writer: &str) -> Result<f64> {
 /// The longest time without an acknowledgement around `change`.
 fn gap(writer: &str, change: impl FnOnce() -> Result<()>) -> Result<f64> {
     block_on(async {
-        let writer = Writing::start(writer).await?;
+        let writer = ContinuousWriter::start(writer).await?;
         let start = Instant::now();
         tokio::task::block_in_place(change)?;
         writer.acknowledged_after(Instant::now()).await?;
-        tokio::time::sleep(AFTER).await;
+        tokio::time::sleep(SETTLE_TIME).await;
         let times = writer.stop().await;
         let since = times
             .partition_point(|time| *time < start)
@@ -156,7 +156,7 @@ fn gap(writer: &str, change: impl FnOnce() -> Result<()>) -> Result<f64> {
 
 fn wait_managers(cluster: &Cluster, host: &str, count: usize) -> Result<()> {
     crate::lab::wait_until(
-        crate::cluster::PATIENCE,
+        crate::cluster::WAIT_TIMEOUT,
         &format!("{count} nodes are managers"),
         || {
             let listing = cluster.swarm(host, &["node", "ls", "--format", "{{.ManagerStatus}}"])?;
@@ -166,14 +166,14 @@ fn wait_managers(cluster: &Cluster, host: &str, count: usize) -> Result<()> {
     )
 }
 
-/// A writer that never pauses, and when its writes were acknowledged.
-struct Writing {
+/// A continuous writer that records the time of each acknowledgement.
+struct ContinuousWriter {
     times: Arc<Mutex<Vec<Instant>>>,
     over: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-impl Writing {
+impl ContinuousWriter {
     async fn start(host: &str) -> Result<Self> {
         let mut api = Api::local(host);
         let mut current = read(&mut api).await?;
@@ -193,8 +193,8 @@ impl Writing {
                         current = service;
                     }
                     Err(_) => {
-                        tokio::time::sleep(BREATH).await;
-                        // Its outcome may not be known: go on from what is there.
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        // The write may have been applied, so re-read the current version.
                         if let Ok(service) = read(&mut api).await {
                             current = service;
                         }
@@ -220,18 +220,18 @@ impl Writing {
                     .copied();
                 match found {
                     Some(time) => return time,
-                    None => tokio::time::sleep(BREATH).await,
+                    None => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, wait)
+        tokio::time::timeout(WAIT_TIMEOUT, wait)
             .await
-            .context("writes stand still")
+            .context("timed out waiting for an acknowledged write")
     }
 
     async fn stop(self) -> Vec<Instant> {
         self.over.store(true, Ordering::Relaxed);
-        // What it still waits for does not matter.
+        // The write in flight is not needed.
         self.task.abort();
         let _ = self.task.await;
         std::mem::take(&mut *self.times.lock())

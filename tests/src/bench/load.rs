@@ -1,5 +1,4 @@
-//! Writers that write as fast as they are answered, and what they saw: one program for all
-//! systems that are compared, so that the client is the same.
+//! Closed-loop write load generator. All compared systems use it, so the client is the same.
 //!
 //! Runs in a process of its own, on a host that is not a manager, over mutual TLS to the leader.
 
@@ -24,14 +23,14 @@ use tonic::transport::Channel;
 use super::api::{Api, identity_of, relabel, service};
 use super::report::Samples;
 
-/// Connections of one load, as many clients share one.
+/// Maximum number of connections; the writers share them.
 const CONNECTIONS: usize = 4;
 /// Bytes that each write carries.
 pub const VALUE: usize = 256;
-/// Writers at the same time, at most.
+/// Maximum number of concurrent writers.
 pub const WRITERS_MAX: usize = 1024;
 
-/// What is written.
+/// The kind of write request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Kind {
     /// A label of a service without replicas, by `Control.UpdateService` with its version expected.
@@ -42,10 +41,10 @@ pub enum Kind {
     Etcd,
 }
 
-/// A load.
+/// Arguments of the load generator.
 #[derive(Clone, Debug, Args)]
 pub struct LoadArgs {
-    /// What is written
+    /// Kind of write request
     #[arg(long)]
     pub kind: Kind,
     /// host:port of the leader
@@ -54,39 +53,39 @@ pub struct LoadArgs {
     /// Lab host whose certificate is used, or (for etcd) a directory with cert.pem, key.pem and ca.pem
     #[arg(long)]
     pub identity: String,
-    /// How many write at the same time
+    /// Number of concurrent writers
     #[arg(long)]
     pub writers: usize,
-    /// Seconds that are measured, after half a second that is not
+    /// Seconds to measure, after a warm-up of half a second
     #[arg(long, default_value_t = 3.0)]
     pub seconds: f64,
 }
 
-/// What a load saw.
+/// Throughput and latency of one load run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Seen {
-    /// Acknowledged writes of the measured time.
+pub struct LoadResult {
+    /// Writes acknowledged during the measurement.
     pub writes: u64,
-    /// With those before.
+    /// Acknowledged writes, including the warm-up.
     pub total: u64,
     /// Writes that failed or were refused.
     pub errors: u64,
-    /// What the first of them said.
+    /// Message of the first error.
     pub error: Option<String>,
     /// Measured seconds.
     pub seconds: f64,
-    /// Milliseconds of a write: median.
+    /// Median write latency, in milliseconds.
     pub p50: f64,
-    /// The 99th percentile.
+    /// 99th percentile latency, in milliseconds.
     pub p99: f64,
-    /// The longest.
+    /// Maximum latency, in milliseconds.
     pub max: f64,
 }
 
-/// Runs a load and prints what it saw as JSON.
+/// Runs a load and prints the result as JSON.
 ///
 /// # Errors
-/// The other side does not answer.
+/// Fails if the server does not respond.
 pub async fn run(args: LoadArgs) -> Result<()> {
     ensure!(
         (1..=WRITERS_MAX).contains(&args.writers),
@@ -121,7 +120,7 @@ pub async fn run(args: LoadArgs) -> Result<()> {
     Ok(())
 }
 
-async fn measure(writers: Vec<Writer>, seconds: f64) -> Seen {
+async fn measure(writers: Vec<Writer>, seconds: f64) -> LoadResult {
     let measuring = Arc::new(AtomicBool::new(false));
     let over = Arc::new(AtomicBool::new(false));
     let (errors, total) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
@@ -132,7 +131,7 @@ async fn measure(writers: Vec<Writer>, seconds: f64) -> Seen {
             let (errors, total) = (errors.clone(), total.clone());
             tokio::spawn(async move {
                 let mut times: Vec<f64> = Vec::new();
-                let mut said = None;
+                let mut first_error = None;
                 while !over.load(Ordering::Relaxed) {
                     let counts = measuring.load(Ordering::Relaxed);
                     let start = Instant::now();
@@ -145,11 +144,11 @@ async fn measure(writers: Vec<Writer>, seconds: f64) -> Seen {
                         }
                         Err(error) => {
                             errors.fetch_add(1, Ordering::Relaxed);
-                            said.get_or_insert(format!("{error:#}"));
+                            first_error.get_or_insert(format!("{error:#}"));
                         }
                     }
                 }
-                (times, said)
+                (times, first_error)
             })
         })
         .collect();
@@ -161,11 +160,11 @@ async fn measure(writers: Vec<Writer>, seconds: f64) -> Seen {
     let seconds = start.elapsed().as_secs_f64();
     let mut all = Samples::default();
     let mut error = None;
-    for (times, said) in join_all(tasks).await.into_iter().flatten() {
+    for (times, first_error) in join_all(tasks).await.into_iter().flatten() {
         times.into_iter().for_each(|time| all.push(time));
-        error = error.or(said);
+        error = error.or(first_error);
     }
-    Seen {
+    LoadResult {
         writes: all.len() as u64,
         total: total.load(Ordering::Relaxed),
         errors: errors.load(Ordering::Relaxed),
@@ -198,7 +197,7 @@ impl Writer {
             }
             Kind::Propose => {
                 relabel(&mut self.service, value)?;
-                // Apply keeps the one before by itself.
+                // The state machine sets the previous spec itself.
                 self.service.previous_spec = None;
                 let object = object::Object::Service(self.service.clone());
                 let action = store_action::Action::Update(Object {
@@ -215,12 +214,12 @@ impl Writer {
                     leader_term: 0,
                 };
                 let mut client = RaftClient::new(self.channel.clone());
-                let answer = client.propose(request).await?.into_inner();
-                if let Some(rejection) = answer.rejection {
+                let response = client.propose(request).await?.into_inner();
+                if let Some(rejection) = response.rejection {
                     bail!(rejection.message);
                 }
                 self.service.meta.get_or_insert_with(Meta::default).version = Some(Version {
-                    index: answer.index,
+                    index: response.index,
                 });
             }
             Kind::Etcd => {
@@ -235,7 +234,7 @@ impl Writer {
     }
 }
 
-/// As many services without replicas as there are writers; those that are missing are made.
+/// Returns `count` services without replicas, creating any that are missing.
 async fn services(api: &mut Api, count: usize) -> Result<Vec<Service>> {
     let request = ListServicesRequest {
         filters: Some(Filters {
@@ -270,7 +269,7 @@ async fn services(api: &mut Api, count: usize) -> Result<Vec<Service>> {
     Ok(services)
 }
 
-/// Certificate, key and root of a directory.
+/// Loads the certificate, key and root certificate from a directory.
 fn read_identity(dir: &str) -> Result<Arc<Identity>> {
     let read = |name: &str| {
         std::fs::read_to_string(format!("{dir}/{name}")).with_context(|| format!("{dir}/{name}"))
@@ -295,11 +294,11 @@ struct PutRequest {
 #[derive(Clone, PartialEq, Message)]
 struct PutResponse {}
 
-/// Asks a member of etcd who leads.
+/// Request for an etcd member's status, which includes the leader's ID.
 #[derive(Clone, PartialEq, Message)]
 struct StatusRequest {}
 
-/// Its answer.
+/// Response to [`StatusRequest`].
 #[derive(Clone, PartialEq, Message)]
 struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -317,14 +316,14 @@ struct ResponseHeader {
 /// Whether the member of etcd at `addr` leads.
 ///
 /// # Errors
-/// It does not answer.
+/// Fails if the member does not respond.
 pub async fn etcd_leads(addr: &str, identity: &str) -> Result<bool> {
     let channel = read_identity(identity)?.channel(addr)?;
     let path = "/etcdserverpb.Maintenance/Status";
-    let asked = etcd_call::<_, StatusResponse>(&channel, path, StatusRequest {});
-    let answer = tokio::time::timeout(Duration::from_secs(2), asked).await??;
-    let own = answer.header.unwrap_or_default().member_id;
-    Ok(own != 0 && own == answer.leader)
+    let call = etcd_call::<_, StatusResponse>(&channel, path, StatusRequest {});
+    let response = tokio::time::timeout(Duration::from_secs(2), call).await??;
+    let own = response.header.unwrap_or_default().member_id;
+    Ok(own != 0 && own == response.leader)
 }
 
 async fn etcd_call<Q, A>(channel: &Channel, path: &'static str, request: Q) -> Result<A>
@@ -336,8 +335,8 @@ where
     client.ready().await?;
     let codec: LeanCodec<Q, A> = LeanCodec::default();
     let path = http::uri::PathAndQuery::from_static(path);
-    let answer = client
+    let response = client
         .unary(tonic::Request::new(request), path, codec)
         .await?;
-    Ok(answer.into_inner())
+    Ok(response.into_inner())
 }

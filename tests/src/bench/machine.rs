@@ -1,5 +1,4 @@
-//! What the machine itself does while something is measured on it: load, stolen
-//! time, and how often its disk can sync.
+//! Records machine conditions during a benchmark: load, CPU steal time and disk sync rate.
 
 use std::fmt;
 use std::fs;
@@ -9,14 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-/// On the disk of the lab's hosts.
+/// A directory on the same disk as the lab's hosts.
 const PROBE_DIR: &str = "/var/lib";
 /// How long the disk is probed.
 const PROBE_TIME: Duration = Duration::from_millis(500);
-/// A disk that moved by more than this share makes no ratio.
+/// Largest relative change in the disk's sync rate at which ratios are still reported.
 const STEADY: f64 = 0.3;
 
-/// A look at the machine.
+/// One sample of the machine's conditions.
 #[derive(Clone, Copy, Debug)]
 pub struct Probe {
     /// fdatasync after an append of 4 KiB, per second.
@@ -35,10 +34,10 @@ struct Cpu {
 }
 
 impl Probe {
-    /// Looks now; takes half a second.
+    /// Takes a sample, which lasts half a second.
     ///
     /// # Errors
-    /// The disk cannot be written.
+    /// Fails if the disk cannot be written.
     pub fn take() -> Result<Self> {
         let load = fs::read_to_string("/proc/loadavg")?;
         let cpu = Cpu::now()?;
@@ -57,10 +56,10 @@ impl Probe {
         })
     }
 
-    /// Whether the disk was much the same at both looks.
+    /// Whether the disk's sync rate was similar in both samples.
     #[must_use]
     pub fn steady(&self, other: &Self) -> bool {
-        moved(&[*self, *other]) <= STEADY
+        sync_rate_spread(&[*self, *other]) <= STEADY
     }
 }
 
@@ -83,8 +82,8 @@ impl Cpu {
     }
 }
 
-/// By which share the disk's rate moved between the probes.
-fn moved(probes: &[Probe]) -> f64 {
+/// Returns the relative spread of the disk's sync rate across the probes.
+fn sync_rate_spread(probes: &[Probe]) -> f64 {
     let rates = probes.iter().map(|probe| probe.syncs);
     let (least, most) = rates.fold((f64::MAX, 0.0_f64), |(least, most), rate| {
         (least.min(rate), most.max(rate))
@@ -95,24 +94,24 @@ fn moved(probes: &[Probe]) -> f64 {
     (most - least) / most
 }
 
-/// The looks at the machine during one part.
+/// The samples taken during one benchmark.
 #[derive(Clone, Debug, Default)]
 pub struct Conditions {
     probes: Vec<Probe>,
 }
 
 impl Conditions {
-    /// Looks again; returns what was seen.
+    /// Takes, records and returns a sample.
     ///
     /// # Errors
-    /// As [`Probe::take`].
-    pub fn look(&mut self) -> Result<Probe> {
+    /// Same as [`Probe::take`].
+    pub fn sample(&mut self) -> Result<Probe> {
         let probe = Probe::take()?;
         self.probes.push(probe);
         Ok(probe)
     }
 
-    /// For the JSON file.
+    /// Returns the conditions as JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         json!({
@@ -123,7 +122,7 @@ impl Conditions {
         })
     }
 
-    /// The share of time that `part` of the CPU took, from the first look to the last.
+    /// Returns the fraction of CPU time spent in `part` between the first and last sample.
     fn share(&self, part: impl Fn(&Cpu) -> u64) -> f64 {
         let (Some(first), Some(last)) = (self.probes.first(), self.probes.last()) else {
             return 0.0;
@@ -154,11 +153,11 @@ impl fmt::Display for Conditions {
             least,
             most,
         )?;
-        if moved(&self.probes) > STEADY {
+        if sync_rate_spread(&self.probes) > STEADY {
             write!(
                 f,
                 " **The disk moved by {:.0} %.**",
-                100.0 * moved(&self.probes)
+                100.0 * sync_rate_spread(&self.probes)
             )?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The overlay between two hosts, in each of its kinds, in turns with VXLAN between the bare hosts; and the name server.
+//! Benchmarks each overlay variant against plain VXLAN between two hosts, and the DNS server.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
 use super::{Background, Bench};
-use crate::cluster::{Cluster, PATIENCE, busybox};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use crate::lab::wait_until;
 
 /// Round trips of one measurement.
@@ -18,39 +18,39 @@ const ROUND_TRIPS: usize = 5000;
 /// Bytes each way.
 const ROUND_TRIP_BYTES: usize = 64;
 
-/// Services beside the measured one, on the crowded network.
+/// Number of idle services on the `crowded` network.
 const CROWD: usize = 1000;
-/// The hosts themselves.
+/// The host's own network namespace.
 const HOST: &str = "/proc/self/ns/net";
 
-/// From a namespace of h2 to one of h1.
-struct Way {
+/// A network path from a namespace on h2 to a namespace on h1.
+struct NetworkPath {
     name: &'static str,
     server: String,
     client: String,
     addr: String,
-    /// Which of the ways it is compared with.
+    /// Index of the path that serves as the baseline.
     reference: usize,
 }
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A step of the cluster failed, or iperf3 is not installed.
+/// Fails if a cluster operation fails or iperf3 is not installed.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
+    conditions.sample()?;
     let cluster = Cluster::up(2, 1)?;
-    let ways = ways(&cluster)?;
-    let mut seen: Vec<[Samples; 4]> = ways.iter().map(|_| Default::default()).collect();
+    let paths = paths(&cluster)?;
+    let mut seen: Vec<[Samples; 4]> = paths.iter().map(|_| Default::default()).collect();
     let mut answers = Samples::default();
     for _ in 0..bench.rounds {
-        let round = ways
+        let round = paths
             .iter()
-            .map(|way| link(&cluster, &way.server, &way.client, &way.addr));
+            .map(|path| link(&cluster, &path.server, &path.client, &path.addr));
         let round = round.collect::<Result<Vec<_>>>()?;
-        for ((way, (stream, trip)), seen) in ways.iter().zip(&round).zip(&mut seen) {
-            let reference = round[way.reference];
+        for ((path, (stream, trip)), seen) in paths.iter().zip(&round).zip(&mut seen) {
+            let reference = round[path.reference];
             for (samples, value) in
                 seen.iter_mut()
                     .zip([*stream, *trip, stream / reference.0, trip / reference.1])
@@ -58,29 +58,29 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
                 samples.push(value);
             }
         }
-        answers.push(names(&cluster)?);
+        answers.push(dns_rate(&cluster)?);
     }
-    let mut section = Section::of_figures("Overlay between two hosts");
-    for (way, [stream, trip, streams, trips]) in ways.iter().zip(&seen) {
-        section.figure(
-            &format!("Gbit/s, {} (× {})", way.name, number(streams.p50())),
+    let mut section = Section::with_percentiles("Overlay between two hosts");
+    for (path, [stream, trip, streams, trips]) in paths.iter().zip(&seen) {
+        section.add_samples(
+            &format!("Gbit/s, {} (× {})", path.name, number(streams.p50())),
             stream,
             None,
         );
-        section.figure(
-            &format!("µs, {} (× {})", way.name, number(trips.p50())),
+        section.add_samples(
+            &format!("µs, {} (× {})", path.name, number(trips.p50())),
             trip,
             None,
         );
     }
-    section.figure(
+    section.add_samples(
         "answers/s of the name server, 1,000 services",
         &answers,
         None,
     );
     section.note("One TCP stream, and a round trip of 64 bytes. In brackets: the median of each round's ratio to VXLAN between the bare hosts, with the same family inside. Docker Swarm 29.7.2 had 0.7 and 1.28 times the bare hosts without VXLAN.".to_owned());
-    conditions.look()?;
-    section.under(conditions);
+    conditions.sample()?;
+    section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }
@@ -93,8 +93,8 @@ fn sandbox(cluster: &Cluster, service: &str) -> Result<String> {
     ))
 }
 
-/// Builds them all. The first two are the references.
-fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
+/// Sets up all paths. The first two are the baselines.
+fn paths(cluster: &Cluster) -> Result<Vec<NetworkPath>> {
     for (host, own, other) in [("h1", 1, 2), ("h2", 2, 1)] {
         let vxlan = format!("up mtu 1450 type vxlan dstport 4800 remote 172.30.99.{other} id");
         cluster.host_sh(host, &format!(
@@ -104,14 +104,14 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
              ip -n hand link set eth0 mtu 1450 up; ip -n hand address add 192.168.77.{own}/24 dev eth0"
         ))?;
     }
-    let same = |name, netns: &str, addr: &str, reference| Way {
+    let same = |name, netns: &str, addr: &str, reference| NetworkPath {
         name,
         server: netns.to_owned(),
         client: netns.to_owned(),
         addr: addr.to_owned(),
         reference,
     };
-    let mut ways = vec![
+    let mut paths = vec![
         same("VXLAN between the bare hosts", HOST, "192.168.76.1", 0),
         same("the same, IPv6 inside", HOST, "fd76::1", 1),
         same("bare hosts, no VXLAN", HOST, cluster.addr("h1")?, 0),
@@ -149,7 +149,7 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
         cluster.client("h1", &a, "h1", network)?;
         cluster.client("h1", &b, "h2", network)?;
         for (name, addr) in calls {
-            ways.push(Way {
+            paths.push(NetworkPath {
                 server: sandbox(cluster, &a)?,
                 ..same(
                     name,
@@ -177,7 +177,7 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
         "100000",
     ];
     cluster.service("h1", "published", 1, &flags)?;
-    ways.push(Way {
+    paths.push(NetworkPath {
         server: sandbox(cluster, "published")?,
         ..same(
             "published port of the other node",
@@ -186,25 +186,25 @@ fn ways(cluster: &Cluster) -> Result<Vec<Way>> {
             0,
         )
     });
-    Ok(ways)
+    Ok(paths)
 }
 
-/// Answers in a second, to one client with many questions under way.
-fn names(cluster: &Cluster) -> Result<f64> {
+/// Measures DNS responses per second for one client with many queries in flight.
+fn dns_rate(cluster: &Cluster) -> Result<f64> {
     let netns = sandbox(cluster, "b-crowded")?;
-    let asked = format!(
+    let script = format!(
         "seq -f 'idle%g A' {CROWD} >/run/swarm/questions; nsenter --net={netns} dnsperf -s 127.0.0.11 -d /run/swarm/questions -l 2"
     );
     Ok(cluster
         .host_sh(
             "h2",
-            &format!("{asked} | awk '/Queries per second/ {{print $4}}'"),
+            &format!("{script} | awk '/Queries per second/ {{print $4}}'"),
         )?
         .trim()
         .parse()?)
 }
 
-/// Stream in Gbit/s and round trip in µs between a namespace of h1 and one of h2.
+/// Measures throughput (Gbit/s) and round-trip time (µs) between namespaces on h1 and h2.
 fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f64, f64)> {
     let bench = std::env::current_exe()?.to_string_lossy().into_owned();
     let within = |host: &str, netns: &str, argv: &[&str]| -> Result<std::process::Command> {
@@ -215,7 +215,7 @@ fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f6
             .stdin(Stdio::null());
         Ok(command)
     };
-    // Published ports have numbers of their own: the hosts need these for themselves.
+    // Published ports are offset by 10,000, because the hosts use the original numbers.
     let offset = if addr == cluster.addr("h2")? {
         10_000
     } else {
@@ -227,7 +227,7 @@ fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f6
             .stdout(Stdio::null())
             .spawn()?,
     );
-    let stream = wait_until(PATIENCE, "iperf3 measures", || {
+    let stream = wait_until(WAIT_TIMEOUT, "iperf3 measures", || {
         let output = within(
             "h2",
             client,
@@ -240,7 +240,7 @@ fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f6
     iperf.0.wait()?;
     let addr = SocketAddr::new(addr.parse()?, 7777 + offset).to_string();
     let mut echo = Background(within("h1", server, &[&bench, "echo", "[::]:7777"])?.spawn()?);
-    let round_trip = wait_until(PATIENCE, "the echo answers", || {
+    let round_trip = wait_until(WAIT_TIMEOUT, "the echo answers", || {
         let output = within("h2", client, &[&bench, "round-trip", &addr])?.output()?;
         ensure!(
             output.status.success(),
@@ -255,10 +255,10 @@ fn link(cluster: &Cluster, server: &str, client: &str, addr: &str) -> Result<(f6
     Ok((stream / 1e9, round_trip))
 }
 
-/// Answers each message of one client with itself.
+/// Accepts one client and echoes its messages.
 ///
 /// # Errors
-/// The address cannot be listened at.
+/// Fails if the address cannot be bound.
 pub fn echo(addr: &str) -> Result<()> {
     let (mut stream, _) = TcpListener::bind(addr)?.accept()?;
     stream.set_nodelay(true)?;
@@ -272,7 +272,7 @@ pub fn echo(addr: &str) -> Result<()> {
 /// The median round trip to an [`echo`], in microseconds.
 ///
 /// # Errors
-/// It does not answer.
+/// Fails if the echo server does not respond.
 pub fn round_trip(addr: &str) -> Result<f64> {
     let mut stream = TcpStream::connect(addr)?;
     stream.set_nodelay(true)?;

@@ -1,4 +1,4 @@
-//! People who wait for their services with the `docker` command, which asks again and again.
+//! Measures the load from many `docker` clients that poll while waiting for a service.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,17 +15,17 @@ use crate::cluster::{Cluster, nginx};
 use crate::lab::host_dir;
 
 const CLIENTS: u32 = 200;
-/// Between two looks of one client.
+/// Polling interval of each client.
 const INTERVAL: Duration = Duration::from_millis(200);
 const REPLICAS: usize = 10;
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// An answer is not what the command waits for.
+/// Fails if a response lacks the expected content.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
+    conditions.sample()?;
     let cluster = Cluster::up(3, 3)?;
     let args = ["--replicas", &REPLICAS.to_string(), &nginx()];
     cluster.service("h1", "web", REPLICAS, &args)?;
@@ -36,7 +36,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let hosts = cluster.hosts();
     let pids = (hosts.iter()).map(|host| Ok(cluster.swarmd(host)?.as_raw()));
     let pids: Vec<i32> = pids.collect::<Result<_>>()?;
-    let mut section = Section::of_figures("200 people wait for a service");
+    let mut section = Section::with_percentiles("200 people wait for a service");
     let mut figures: BTreeMap<&str, Samples> = BTreeMap::new();
     for _ in 0..bench.rounds {
         let (before, start) = (cpu_of(&pids)?, Instant::now());
@@ -53,22 +53,22 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     }
     let goals = BTreeMap::from([("cores of all managers", Goal::AtMost(0.5))]);
     for (name, samples) in &figures {
-        section.figure(name, samples, goals.get(name).copied());
+        section.add_samples(name, samples, goals.get(name).copied());
     }
     section.note(format!(
         "As `docker service create` does it: each asks for the service, its {REPLICAS} tasks and all nodes every 200 ms, on a connection of its own to the first manager."
     ));
-    conditions.look()?;
-    section.under(conditions);
+    conditions.sample()?;
+    section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }
 
-/// All clients at once. Returns the longest time that an answer took.
+/// Runs all clients concurrently. Returns the longest response time.
 async fn wait(service: &str, time: Duration) -> Result<Duration> {
     let end = Instant::now() + time;
     let clients = (0..CLIENTS).map(|number| async move {
-        // They have not begun at the same moment.
+        // Stagger the clients.
         tokio::time::sleep(INTERVAL * number / CLIENTS).await;
         client(service, end).await
     });
@@ -83,22 +83,22 @@ async fn client(service: &str, end: Instant) -> Result<Duration> {
         "/v1.50/tasks?filters=%7B%22_up-to-date%22%3A%7B%22true%22%3Atrue%7D%2C%22service%22%3A%7B%22{service}%22%3Atrue%7D%7D"
     );
     let service = format!("/v1.50/services/{service}?insertDefaults=false");
-    let mut looks = tokio::time::interval(INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut longest = Duration::ZERO;
     while Instant::now() < end {
-        looks.tick().await;
-        for (path, said, count) in [
+        ticks.tick().await;
+        for (path, expected, count) in [
             (service.as_str(), "\"Replicas\":", 1),
             (&tasks, "\"DesiredState\":\"running\"", REPLICAS),
             ("/v1.50/nodes", "\"State\":\"ready\"", 3),
         ] {
             let start = Instant::now();
-            let answer = get(&mut connection, path).await?;
+            let response = get(&mut connection, path).await?;
             longest = longest.max(start.elapsed());
             ensure!(
-                answer.matches(said).count() >= count,
-                "GET {path}: {answer}"
+                response.matches(expected).count() >= count,
+                "GET {path}: {response}"
             );
         }
     }

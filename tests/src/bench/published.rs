@@ -1,4 +1,5 @@
-//! Published ports through a node without a task, beside a direct connection and a mesh made by hand.
+//! Benchmarks a published port on a node without a task, against a direct connection and a manually
+//! configured routing mesh.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -10,28 +11,28 @@ use nix::sched::{CloneFlags, setns};
 use super::Bench;
 use super::machine::Conditions;
 use super::report::{Report, Samples, Section, number};
-use crate::cluster::{Cluster, PATIENCE, nginx};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 use crate::lab::wait_until;
 
-/// One measurement of one way.
+/// Duration of one measurement of one path.
 const TURN: Duration = Duration::from_millis(200);
-/// Turns of each way in a round.
+/// Measurements per path and round.
 const TURNS: usize = 7;
 
-/// The ways to the same nginx on h2, for somebody outside of the cluster.
-const WAYS: [(&str, &str, u16); 3] = [
+/// The paths from outside the cluster to the same nginx on h2.
+const PATHS: [(&str, &str, u16); 3] = [
     ("the port of a node without a task", "h3", 8080),
     ("the same with nftables and VXLAN by hand, SNAT", "h3", 8082),
     ("direct: mode=host at the task's node", "h2", 8081),
 ];
 
-/// Adds the table.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A step of the cluster failed, or a way leads nowhere.
+/// Fails if a cluster operation fails or a path is unreachable.
 pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
+    conditions.sample()?;
     let cluster = Cluster::up(3, 1)?;
     let image = nginx();
     let args = [
@@ -44,13 +45,13 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         &image,
     ];
     let tasks = cluster.service("h1", "web", 1, &args)?;
-    by_hand(&cluster, &tasks.first().context("a task")?.id)?;
-    let doors: Vec<SocketAddr> = (WAYS.iter())
+    set_up_manual_mesh(&cluster, &tasks.first().context("a task")?.id)?;
+    let endpoints: Vec<SocketAddr> = (PATHS.iter())
         .map(|(_, host, port)| Ok(format!("{}:{port}", cluster.addr(host)?).parse()?))
         .collect::<Result<_>>()?;
-    for door in &doors {
-        wait_until(PATIENCE, &format!("{door} answers"), || {
-            let fetch = format!("curl -sf -m 1 -o /dev/null http://{door}/host");
+    for endpoint in &endpoints {
+        wait_until(WAIT_TIMEOUT, &format!("{endpoint} answers"), || {
+            let fetch = format!("curl -sf -m 1 -o /dev/null http://{endpoint}/host");
             Ok(cluster.in_switch(&fetch).ok())
         })?;
     }
@@ -62,11 +63,11 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
             // This thread is outside of the cluster from here on.
             setns(netns, CloneFlags::CLONE_NEWNET)?;
             for turn in 0..bench.rounds * TURNS {
-                for place in 0..WAYS.len() {
-                    let way = (turn + place) % WAYS.len();
-                    let taken = connections(doors[way]).with_context(|| WAYS[way].0)?;
-                    rates[way].push(taken.len() as f64 / TURN.as_secs_f64());
-                    times[way].push(taken.p50());
+                for place in 0..PATHS.len() {
+                    let path = (turn + place) % PATHS.len();
+                    let taken = connections(endpoints[path]).with_context(|| PATHS[path].0)?;
+                    rates[path].push(taken.len() as f64 / TURN.as_secs_f64());
+                    times[path].push(taken.p50());
                 }
             }
             Ok(())
@@ -74,10 +75,10 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         scope.spawn(measure).join()
     });
     measured.map_err(|_| anyhow::anyhow!("the client has panicked"))??;
-    let mut section = Section::of_figures("Published ports, one connection after the other");
+    let mut section = Section::with_percentiles("Published ports, one connection after the other");
     for (figures, unit) in [(&rates, "connections/s"), (&times, "µs to the first byte")] {
-        for (samples, (name, ..)) in figures.iter().zip(WAYS) {
-            section.figure(&format!("{unit}, {name}"), samples, None);
+        for (samples, (name, ..)) in figures.iter().zip(PATHS) {
+            section.add_samples(&format!("{unit}, {name}"), samples, None);
         }
     }
     let [mesh, hand, direct] = rates.map(|samples| samples.p50());
@@ -87,15 +88,15 @@ pub(super) fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         number(mesh / hand),
         number(mesh / direct),
     ));
-    conditions.look()?;
-    section.under(conditions);
+    conditions.sample()?;
+    section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }
 
-/// What a mesh costs at least: port 8082 of h3 leads over a VXLAN between h3 and h2 to the container, and the answer goes back the same way
-/// since the client's address is replaced.
-fn by_hand(cluster: &Cluster, task: &str) -> Result<()> {
+/// Sets up a minimal mesh as a baseline: h3 forwards port 8082 over VXLAN to the container on h2.
+/// Source NAT makes the response return along the same path.
+fn set_up_manual_mesh(cluster: &Cluster, task: &str) -> Result<()> {
     for (host, other) in [("h2", "h3"), ("h3", "h2")] {
         let other = cluster.addr(other)?;
         cluster.host_sh(
@@ -125,17 +126,17 @@ fn by_hand(cluster: &Cluster, task: &str) -> Result<()> {
     Ok(())
 }
 
-/// How long each connection took until its first byte was there, in µs: one after the other, for one turn.
-fn connections(door: SocketAddr) -> Result<Samples> {
+/// Opens sequential connections for one [`TURN`]; returns each time to first byte, in µs.
+fn connections(endpoint: SocketAddr) -> Result<Samples> {
     let (begin, mut taken) = (Instant::now(), Samples::default());
     while begin.elapsed() < TURN {
         let start = Instant::now();
-        let mut stream = TcpStream::connect_timeout(&door, Duration::from_secs(2))?;
+        let mut stream = TcpStream::connect_timeout(&endpoint, Duration::from_secs(2))?;
         stream.set_read_timeout(Some(Duration::from_secs(2)))?;
         stream.write_all(b"GET /host HTTP/1.0\r\n\r\n")?;
         stream.read_exact(&mut [0])?;
         taken.push(start.elapsed().as_secs_f64() * 1e6);
-        // The server closes first, so that its side remembers the connection: the client's ports are free again.
+        // Let the server close first, so that TIME_WAIT does not use up the client's ports.
         std::io::copy(&mut stream, &mut std::io::sink())?;
     }
     Ok(taken)

@@ -1,4 +1,4 @@
-//! What a bench has measured: samples, tables, and both as Markdown and JSON.
+//! Benchmark results: samples and tables, rendered as Markdown and JSON.
 
 use std::fmt::Write as _;
 
@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 use super::machine::Conditions;
 
-/// Measured values of one figure, all in one unit.
+/// Samples of one measurement, all in the same unit.
 #[derive(Clone, Debug, Default)]
 pub struct Samples(Vec<f64>);
 
 impl Samples {
-    /// Adds one.
+    /// Adds a sample.
     pub fn push(&mut self, value: f64) {
         self.0.push(value);
     }
 
-    /// How many there are.
+    /// Returns the number of samples.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -28,8 +28,8 @@ impl Samples {
         self.0.is_empty()
     }
 
-    /// The value that this share (0 to 1) of all values does not exceed; 0 for none. With few
-    /// samples the 99th percentile is the largest of them.
+    /// Returns the quantile for `share` (0 to 1), or 0 without samples. With few samples the 99th
+    /// percentile equals the maximum.
     #[must_use]
     pub fn quantile(&self, share: f64) -> f64 {
         let mut sorted = self.0.clone();
@@ -55,7 +55,7 @@ impl Samples {
     }
 }
 
-/// A figure that is compared with a goal: at most (or at least) so much.
+/// An upper or lower target for a measurement.
 #[derive(Clone, Copy, Debug)]
 pub enum Goal {
     /// No more than this.
@@ -82,7 +82,7 @@ impl Goal {
     }
 }
 
-/// One part of the report: a table with what the machine did meanwhile.
+/// One table of the report, with the machine conditions during its measurement.
 #[derive(Debug)]
 pub struct Section {
     title: String,
@@ -107,14 +107,14 @@ impl Section {
         }
     }
 
-    /// A table of figures: median, 99th percentile, largest, how many, and the goal.
+    /// Creates a table with columns for median, 99th percentile, maximum, count and goal.
     #[must_use]
-    pub fn of_figures(title: &str) -> Self {
+    pub fn with_percentiles(title: &str) -> Self {
         Self::new(title, &["", "p50", "p99", "max", "n", "goal (p50)"])
     }
 
-    /// A line of a table that [`Section::of_figures`] made.
-    pub fn figure(&mut self, name: &str, samples: &Samples, goal: Option<Goal>) {
+    /// Adds a row to a table created by [`Section::with_percentiles`].
+    pub fn add_samples(&mut self, name: &str, samples: &Samples, goal: Option<Goal>) {
         let goal_text = goal.map_or_else(String::new, |goal| {
             let met = if goal.met(samples.p50()) {
                 "met"
@@ -140,23 +140,23 @@ impl Section {
         );
     }
 
-    /// A line.
+    /// Adds a row.
     pub fn row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
     }
 
-    /// For the JSON file only.
+    /// Records a value that appears only in the JSON output.
     pub fn value(&mut self, name: &str, value: Value) {
         self.figures.insert(name.to_owned(), value);
     }
 
-    /// A sentence below the table.
+    /// Adds a note below the table.
     pub fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
     }
 
-    /// What the machine did while this was measured.
-    pub fn under(&mut self, conditions: Conditions) {
+    /// Records the machine conditions during the measurement.
+    pub fn set_conditions(&mut self, conditions: Conditions) {
         self.conditions = Some(conditions);
     }
 
@@ -181,7 +181,7 @@ impl Section {
     }
 }
 
-/// All that was measured.
+/// The results of all benchmarks.
 #[derive(Debug, Default)]
 pub struct Report {
     heading: String,
@@ -189,7 +189,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// An empty report; `heading` says of what, on which machine.
+    /// Creates an empty report; `heading` names the commit and the machine.
     #[must_use]
     pub fn new(heading: String) -> Self {
         Self {
@@ -198,13 +198,13 @@ impl Report {
         }
     }
 
-    /// Adds a section and prints it at once, so that an interrupted run is not for nothing.
+    /// Adds a section and prints it immediately, so that an interrupted run still has results.
     pub fn add(&mut self, section: Section) {
         println!("{}", section.markdown());
         self.sections.push(section);
     }
 
-    /// All sections.
+    /// Renders all sections as Markdown.
     #[must_use]
     pub fn markdown(&self) -> String {
         let mut text = format!("{}\n\n", self.heading);
@@ -233,7 +233,7 @@ impl Report {
     }
 }
 
-/// Three digits that matter, as people write them.
+/// Formats a number with about three significant digits and thousands separators.
 #[must_use]
 pub fn number(value: f64) -> String {
     let digits = match value.abs() {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_three_digits_that_matter() {
+    fn numbers_have_three_significant_digits() {
         for (value, text) in [
             (0.0, "0"),
             (0.3214, "0.321"),

@@ -1,4 +1,4 @@
-//! The limit: the containers of a service, started by `runc` alone, without network, logs or cluster.
+//! Baseline for start times: containers started by `runc` alone, without network, logs or cluster.
 
 use std::fs;
 use std::time::Instant;
@@ -22,7 +22,7 @@ impl<'a> Bundles<'a> {
     /// Makes `count` bundles like the container of `task`.
     ///
     /// # Errors
-    /// The task is not on the host, or what describes its container is not as expected.
+    /// Fails if the task is not on the host or its container configuration is malformed.
     pub(super) fn new(
         cluster: &'a Cluster,
         host: &'static str,
@@ -38,7 +38,7 @@ impl<'a> Bundles<'a> {
         config["process"]["capabilities"] = shim["aside"]["capabilities"].clone();
         config["root"]["path"] = "rootfs".into();
         let namespaces = config["linux"]["namespaces"].as_array_mut();
-        // An empty one of its own.
+        // Without a path, runc creates an empty network namespace.
         (namespaces.context("namespaces")?.iter_mut())
             .find(|namespace| namespace["type"] == "network")
             .context("a network namespace")?
@@ -74,10 +74,10 @@ impl<'a> Bundles<'a> {
         Ok(bundles)
     }
 
-    /// Seconds until the first `count` run, two being started at a time; they are gone afterwards.
+    /// Starts `count` containers, two at a time, then removes them. Returns the seconds to start.
     ///
     /// # Errors
-    /// One does not start.
+    /// Fails if a container does not start.
     pub(super) fn start(&self, count: usize) -> Result<f64> {
         let begin = Instant::now();
         let start = format!("seq 0 {} | xargs -P 2 -I N sh {DIR}/N/start", count - 1);

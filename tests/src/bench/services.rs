@@ -1,5 +1,5 @@
-//! How long services take to start, to go, and to come back after a worker's death; what
-//! the daemons and containers weigh.
+//! Measures the time to start, remove and reschedule services, and the memory use of daemons and
+//! shims.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -13,24 +13,24 @@ use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section};
 use super::runc::Bundles;
 use super::{Bench, block_on, published};
-use crate::cluster::{Cluster, PATIENCE, busybox, nginx};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use crate::lab::{Lab, LabConfig, host_dir, wait_until};
 
 const HOSTS: [&str; 3] = ["h1", "h2", "h3"];
 
 /// Replicas, the goal for their start in s, and what Docker Swarm 29.7.2 took on such a machine.
 const STARTS: [(usize, f64, &str); 3] = [(1, 0.1, "0.42"), (20, 0.7, "2.8"), (60, 1.9, "7.4")];
-/// The goals for their end.
+/// Goals for removal time in seconds, in the order of [`STARTS`].
 const ENDS: [f64; 3] = [1.5, 1.9, 2.8];
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A step of the cluster failed.
+/// Fails if a cluster operation fails.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
-    let mut section = Section::of_figures("Services, in s");
+    conditions.sample()?;
+    let mut section = Section::with_percentiles("Services, in s");
     let measured = starts(bench, &mut section).and_then(|()| workers(bench, &mut section));
     section.note(
         "Three hosts, all of them managers, except where a worker dies. A start is from the start of `swarm service create \
@@ -41,9 +41,9 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
          `swarm service update --detach` to the last new task RUNNING; it took Docker Swarm 14.1 s. `runc` starts the same containers from \
          layers that are unpacked, on one host, two at a time, without network, logs, seccomp filter or cluster.",
     );
-    conditions.look()?;
-    section.under(conditions);
-    // What was measured before a step failed counts.
+    conditions.sample()?;
+    section.set_conditions(conditions);
+    // Report partial results even if a step failed.
     report.add(section);
     measured.and_then(|()| published::run(bench, report))
 }
@@ -58,7 +58,7 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
     }
     let cluster = Cluster::up(3, 3)?;
     formed.push(cluster.formed_in().context("a cluster")?.as_secs_f64());
-    section.figure(
+    section.add_samples(
         "three managers formed, from no swarmd running",
         &formed,
         Some(Goal::AtMost(0.4)),
@@ -121,43 +121,43 @@ fn starts(bench: &Bench, section: &mut Section) -> Result<()> {
         wait_gone(1)?;
     }
     for (index, &(replicas, goal, _)) in STARTS.iter().enumerate() {
-        section.figure(
+        section.add_samples(
             &format!("service create, {replicas} → RUNNING"),
             &creates[index],
             Some(Goal::AtMost(goal)),
         );
     }
-    section.figure(
+    section.add_samples(
         "the same by the API, 1, image given by digest",
         &api_creates,
         None,
     );
     for (index, &(replicas, ..)) in STARTS.iter().enumerate() {
-        section.figure(
+        section.add_samples(
             &format!("service rm, {replicas} → gone"),
             &removals[index],
             Some(Goal::AtMost(ENDS[index])),
         );
     }
-    section.figure(
+    section.add_samples(
         "service update, 10 replicas → all new",
         &updates,
         Some(Goal::AtMost(2.8)),
     );
     for (count, samples) in bare(&cluster, bench.rounds)? {
-        section.figure(&format!("runc alone, {count} → started"), &samples, None);
+        section.add_samples(&format!("runc alone, {count} → started"), &samples, None);
     }
-    section.figure(
+    section.add_samples(
         "MiB resident, idle manager",
         &one(manager),
         Some(Goal::AtMost(35.0)),
     );
-    section.figure(
+    section.add_samples(
         "MiB resident, manager after the load",
         &one(memory(&cluster, "h1")?),
         None,
     );
-    section.figure(
+    section.add_samples(
         "MiB (PSS) per container, its shim",
         &shims,
         Some(Goal::AtMost(1.0)),
@@ -171,7 +171,7 @@ fn one(value: f64) -> Samples {
     samples
 }
 
-/// From the call of `create` until so many tasks of web run, in s.
+/// Returns the seconds from calling `create` until `count` tasks of `web` run.
 fn started(count: usize, create: impl FnOnce() -> Result<()>) -> Result<f64> {
     block_on(async {
         let mut tasks = Api::local("h1").tasks().await?;
@@ -206,7 +206,7 @@ fn updated(cluster: &Cluster) -> Result<f64> {
     Ok(took)
 }
 
-/// What `runc` alone takes for as many containers as services are started with, in s.
+/// Measures the seconds that `runc` alone needs for each replica count in [`STARTS`].
 fn bare(cluster: &Cluster, rounds: usize) -> Result<Vec<(usize, Samples)>> {
     let args = ["--constraint", "node.hostname==h1", &nginx()];
     let tasks = cluster.service("h1", "web", 1, &args)?;
@@ -244,9 +244,9 @@ fn by_api() -> Result<f64> {
     })
 }
 
-/// Until each host has only so many sandboxes.
+/// Waits until each host has at most `left` sandboxes.
 fn wait_gone(left: usize) -> Result<()> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_TIMEOUT;
     loop {
         let mut most = 0;
         for host in HOSTS {
@@ -287,7 +287,7 @@ fn workers(bench: &Bench, section: &mut Section) -> Result<()> {
         } else {
             ("h3", "h2")
         };
-        // Both have a task again.
+        // Scale up and down so that both workers have a task again.
         for replicas in ["4", "2"] {
             let update = [
                 "service",
@@ -315,14 +315,14 @@ fn workers(bench: &Bench, section: &mut Section) -> Result<()> {
         })?;
         moved.push(took);
         cluster.start(victim)?;
-        cluster.wait_ready(PATIENCE)?;
+        cluster.wait_ready(WAIT_TIMEOUT)?;
     }
-    section.figure(
+    section.add_samples(
         "worker killed → its tasks RUNNING elsewhere",
         &moved,
         Some(Goal::AtMost(5.0)),
     );
-    section.figure(
+    section.add_samples(
         "MiB resident, idle worker",
         &one(worker),
         Some(Goal::AtMost(35.0)),
@@ -338,7 +338,7 @@ fn memory(cluster: &Cluster, host: &str) -> Result<f64> {
 
 /// Proportional memory of the shims of h1, per container, in MiB.
 fn shim_memory(cluster: &Cluster) -> Result<f64> {
-    let pids = wait_until(PATIENCE, "there are shims", || {
+    let pids = wait_until(WAIT_TIMEOUT, "there are shims", || {
         let text = cluster.host_sh("h1", "pgrep -f '[s]him-sealed' || true")?;
         let pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
         Ok((!pids.is_empty()).then_some(pids))

@@ -1,4 +1,4 @@
-//! What goes through `exec` and logs, in turns with Docker Engine where that is measured.
+//! Measures the throughput of `exec` and `logs`, optionally alternating with Docker Engine.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -13,23 +13,23 @@ use crate::engine::Engine;
 
 /// Bytes that go into `exec -i`.
 const SENT: usize = 1 << 30;
-/// Lines of a log, of 100 bytes each: as many as are kept by default.
+/// Log lines of 100 bytes each: the amount retained by default.
 const LINES: usize = 300_000;
 
-/// One engine: how its commands begin, and the names of its two containers.
+/// An engine under test and a factory for its CLI command.
 struct Side<'a> {
     name: &'static str,
     command: Box<dyn Fn() -> Result<Command> + 'a>,
 }
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// An engine does not start, or what arrives is not what was sent.
+/// Fails if an engine does not start or the received data differs from the data sent.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let mut conditions = Conditions::default();
-    conditions.look()?;
-    let mut section = Section::of_figures("Streams, in MB/s");
+    conditions.sample()?;
+    let mut section = Section::with_percentiles("Streams, in MB/s");
     let mut cluster = Cluster::unformed(2)?;
     cluster.stop("h2")?;
     cluster.swarm("h1", &["init", "--advertise-addr", cluster.addr("h1")?])?;
@@ -95,14 +95,14 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         ("logs", &read),
     ] {
         for (side, samples) in sides.iter().zip(samples) {
-            section.figure(&format!("{what}, {}", side.name), samples, None);
+            section.add_samples(&format!("{what}, {}", side.name), samples, None);
         }
     }
     section.note(
         "1 GiB of random bytes into a container's program, and 30 MB of its log, from start to end of the command.",
     );
-    conditions.look()?;
-    section.under(conditions);
+    conditions.sample()?;
+    section.set_conditions(conditions);
     report.add(section);
     // An engine ends before its host does.
     drop(sides);

@@ -1,5 +1,5 @@
-//! Writes of three managers against three members of etcd: on the same hosts and disk, over
-//! mutual TLS, by the same client, in turns.
+//! Compares the write performance of three managers and three etcd members, alternating on the same
+//! hosts and disk, with the same mTLS client.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,24 +14,24 @@ use rcgen::{
 use serde::Serialize;
 use serde_json::json;
 
-use super::load::{Kind, Seen};
+use super::load::{Kind, LoadResult};
 use super::machine::Conditions;
 use super::report::{Goal, Report, Samples, Section, number};
 use super::{Background, Bench, cpu_of, leader};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::lab::{host_dir, wait_until};
 
 const MEMBERS: [&str; 3] = ["h1", "h2", "h3"];
 /// Where the client runs: a worker without tasks.
 const CLIENT: &str = "h4";
-/// How many write at the same time, and how often etcd's rate is to be reached.
+/// Number of concurrent writers, and the target rate as a multiple of etcd's.
 const WRITERS: [(usize, f64); 4] = [(1, 1.2), (64, 2.5), (256, 2.5), (1024, 2.5)];
 const KINDS: [Kind; 3] = [Kind::Api, Kind::Propose, Kind::Etcd];
 
-/// The part.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// A step of a cluster failed, or etcd is not installed.
+/// Fails if a cluster operation fails or etcd is not installed.
 pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
     let cluster = Cluster::up(4, 3)?;
     let etcd = Etcd::start(&cluster)?;
@@ -51,19 +51,19 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
         ],
     );
     let mut conditions = Conditions::default();
-    let mut before = conditions.look()?;
+    let mut before = conditions.sample()?;
     for (writers, goal) in WRITERS {
         let mut seen: Vec<Vec<Round>> = vec![Vec::new(); KINDS.len()];
         let mut ratios = [Samples::default(), Samples::default()];
         let rounds = bench.rounds.min(3);
         let mut unsteady = 0;
         for round in 0..rounds {
-            // Each goes first in turn.
+            // Rotate the order between rounds.
             for turn in 0..KINDS.len() {
                 let index = (round + turn) % KINDS.len();
                 seen[index].push(load(&cluster, &etcd, KINDS[index], writers, bench.seconds)?);
             }
-            let after = conditions.look()?;
+            let after = conditions.sample()?;
             let rate = |index: usize| {
                 let seen = &seen[index][round].seen;
                 seen.writes as f64 / seen.seconds
@@ -109,7 +109,7 @@ pub fn run(bench: &Bench, report: &mut Report) -> Result<()> {
          and divided by three. CPU is what the three processes took together, which a busy machine changes least. Each side idles while the other is measured.",
     );
     section.note(format!("etcd: {}.", etcd.version()?));
-    section.under(conditions);
+    section.set_conditions(conditions);
     report.add(section);
     Ok(())
 }
@@ -129,7 +129,7 @@ fn row(
     times: String,
     verdict: String,
 ) {
-    let median = |value: &dyn Fn(&Seen) -> f64| {
+    let median = |value: &dyn Fn(&LoadResult) -> f64| {
         let mut samples = Samples::default();
         rounds
             .iter()
@@ -157,10 +157,10 @@ fn row(
     };
     let errors: u64 = rounds.iter().map(|round| round.seen.errors).sum();
     if errors > 0 {
-        let said = rounds.iter().find_map(|round| round.seen.error.clone());
+        let first_error = rounds.iter().find_map(|round| round.seen.error.clone());
         section.note(format!(
             "{name}, {writers} writers: {errors} writes failed: {}.",
-            said.unwrap_or_default()
+            first_error.unwrap_or_default()
         ));
     }
     let synced = if per_sync.is_empty() {
@@ -183,10 +183,10 @@ fn row(
     section.value(&format!("{writers} {name}"), json!(rounds));
 }
 
-/// One load.
+/// The result of one load run.
 #[derive(Clone, Debug, Serialize)]
 struct Round {
-    seen: Seen,
+    seen: LoadResult,
     /// How often a member synced per second.
     syncs: Option<f64>,
     /// Seconds of CPU that the three members took together.
@@ -240,7 +240,7 @@ fn load(cluster: &Cluster, etcd: &Etcd, kind: Kind, writers: usize, seconds: f64
     let cpu = cpu_of(&pids)? - before;
     let syncs = counter.and_then(Counter::stop);
     ensure!(output.status.success(), "the load {kind} has failed");
-    let seen: Seen = serde_json::from_slice(&output.stdout)?;
+    let seen: LoadResult = serde_json::from_slice(&output.stdout)?;
     ensure!(
         seen.writes > 0,
         "no write of {kind} was acknowledged: {:?}",
@@ -347,7 +347,7 @@ impl Etcd {
                     &root,
                 ])
                 .args(["--client-cert-auth", "--peer-client-cert-auth"])
-                // Its history is not what is measured.
+                // Compact, so that a growing history does not affect the measurement.
                 .args([
                     "--auto-compaction-mode",
                     "revision",
@@ -375,12 +375,12 @@ impl Etcd {
 
     fn leader(&self, cluster: &Cluster) -> Result<String> {
         let bench = std::env::current_exe()?.to_string_lossy().into_owned();
-        wait_until(PATIENCE, "etcd has a leader", || {
+        wait_until(WAIT_TIMEOUT, "etcd has a leader", || {
             for host in MEMBERS {
                 let addr = format!("{}:2379", cluster.addr(host)?);
                 let dir = self.dir.to_string_lossy();
-                let asked = cluster.run(CLIENT, &[&bench, "etcd-leads", &addr, &dir])?;
-                if asked.status.success() && asked.stdout.starts_with(b"true") {
+                let output = cluster.run(CLIENT, &[&bench, "etcd-leads", &addr, &dir])?;
+                if output.status.success() && output.stdout.starts_with(b"true") {
                     return Ok(Some(host.to_owned()));
                 }
             }
@@ -395,8 +395,8 @@ impl Etcd {
     }
 }
 
-/// One certificate for all members and the client, which also says what a manager's says, so that
-/// the client is the same to the last step.
+/// Writes one certificate for all etcd members and the client. It has a manager's names, so the
+/// client can use the same TLS code for both systems.
 fn certificates(dir: &Path, addrs: &[String]) -> Result<()> {
     let day = Duration::from_secs(24 * 3600);
     let now = std::time::SystemTime::now();

@@ -13,21 +13,21 @@ use swarm_tests::bench::{Bench, PARTS, Part, load, machine, overlay};
 #[derive(Parser)]
 #[command(args_conflicts_with_subcommands = true)]
 struct Args {
-    /// What to measure; nothing = all. `--list` says what there is
+    /// Benchmarks to run (default: all); see `--list`
     parts: Vec<String>,
-    /// Say what there is to measure, and end
+    /// List the benchmarks and exit
     #[arg(long)]
     list: bool,
-    /// How often each figure is measured
+    /// Number of samples per measurement
     #[arg(long, default_value_t = 3)]
     rounds: usize,
     /// How often the leader is killed
     #[arg(long)]
     kills: Option<usize>,
-    /// Seconds of one load of writes, at least 2.5
+    /// Duration of one write load in seconds, at least 2.5
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
-    /// Measure Docker Swarm beside it, if dockerd is installed
+    /// Also measure Docker Swarm, if dockerd is installed
     #[arg(long)]
     with_docker: bool,
     /// The commit that is measured, for the heading
@@ -43,7 +43,7 @@ struct Args {
     program: Option<Program>,
 }
 
-/// What measures in another way, and what the bench runs on hosts.
+/// Internal subcommands that the benchmarks run on lab hosts.
 #[derive(Subcommand)]
 enum Program {
     /// Write as fast as possible
@@ -52,7 +52,7 @@ enum Program {
     /// Whether a member of etcd leads
     #[command(hide = true)]
     EtcdLeads { addr: String, identity: String },
-    /// Answer each message with itself
+    /// Echo each message
     #[command(hide = true)]
     Echo { addr: String },
     /// Print the median round trip in microseconds
@@ -122,7 +122,7 @@ fn measure(args: Args) -> Result<()> {
     let mut failed = Vec::new();
     for part in parts {
         eprintln!("measuring {}: {}", part.name, part.about);
-        // A part that fails does not take the others' figures with it.
+        // Continue after a failure, to keep the other benchmarks' results.
         if let Err(error) = (part.run)(&bench, &mut report) {
             eprintln!("{}: {error:#}", part.name);
             failed.push(part.name);

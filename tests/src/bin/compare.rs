@@ -1,5 +1,5 @@
-//! Runs cases with Docker Engine and with `swarm`, and prints what a program inside can tell apart.
-//! `tests/compare` builds it and runs it.
+//! Runs cases with Docker Engine and with `swarm`, and prints the differences visible inside the
+//! containers. `tests/compare` builds and runs this program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,40 +12,40 @@ use clap::Parser;
 use regex::Regex;
 use serde_json::{from_value, json};
 use swarm_tests::cluster::Cluster;
-use swarm_tests::compare::answers::Answers;
+use swarm_tests::compare::tally::Tally;
 use swarm_tests::compare::case::{self, Case};
 use swarm_tests::compare::driver::{Client, Containers, Driver, Services};
 use swarm_tests::compare::facts::{Difference, ENDS, Reason, differences, reasons};
-use swarm_tests::compare::talk::{self, Talk};
-use swarm_tests::compare::typed::{self, Terminal};
+use swarm_tests::compare::cluster_script::{self, Script};
+use swarm_tests::compare::shell_script::{self, Terminal};
 use swarm_tests::compare::{Outcome, archive, images, kernel, run, samples};
 use swarm_tests::engine::{self, Engine};
 use swarm_tests::lab::{self, IMAGE_DIR, REGISTRY};
 
-/// The same images and flags with Docker Engine and with `swarm`: prints what a program inside can tell apart
+/// Run the same images and flags with Docker Engine and `swarm`, and print the differences
 #[derive(Parser)]
 struct Args {
-    /// Cases by name, `*` for anything; nothing = all but the slow ones
+    /// Case names, with `*` as a wildcard (default: all except slow cases)
     cases: Vec<String>,
     /// Only the short selection, which takes three minutes at most
     #[arg(long, conflicts_with = "cases")]
     quick: bool,
-    /// What is typed at clusters of three hosts, instead of the cases
+    /// Run the CLI scripts against three-node clusters instead of the cases
     #[arg(long, conflicts_with = "quick")]
     talks: bool,
-    /// The same `docker` command lines at both engines, instead of the cases
+    /// Run the `docker` shell scripts against both engines instead of the cases
     #[arg(long, conflicts_with_all = ["quick", "talks"])]
     docker: bool,
-    /// Print the cases, and end
+    /// List the cases and exit
     #[arg(long)]
     list: bool,
     /// Print every fact of the cases, not only what differs
     #[arg(long)]
     facts: bool,
-    /// Print also the differences that have a reason
+    /// Also print documented differences
     #[arg(long)]
     reasons: bool,
-    /// The program that looks around inside the containers
+    /// Path of the probe, which collects facts inside the containers
     #[arg(long, env = "SWARM_PROBE")]
     probe: PathBuf,
 }
@@ -55,14 +55,14 @@ fn main() -> Result<ExitCode> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let dir = here.join("cases");
     if args.talks {
-        return talks(
+        return compare_cluster_scripts(
             &args,
             &dir.join("talks"),
             &reasons(&here.join("../docs/compare.md"), "")?,
         );
     }
     if args.docker {
-        return typed(
+        return compare_shell_scripts(
             &args,
             &dir.join("docker"),
             &reasons(
@@ -143,9 +143,9 @@ fn main() -> Result<ExitCode> {
     Ok(ExitCode::from(u8::from(report.unexplained > 0)))
 }
 
-/// Types the same at Docker Swarm and here, and prints what comes back otherwise.
-fn talks(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
-    let chosen = chosen_talks(args, dir)?;
+/// Runs the cluster scripts against Docker Swarm and `swarm`, and prints the differences.
+fn compare_cluster_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
+    let chosen = selected_scripts(args, dir)?;
     if args.list {
         return Ok(ExitCode::SUCCESS);
     }
@@ -180,11 +180,11 @@ fn talks(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
     let socket = engines[0].socket().to_owned();
     let theirs: Client = Box::new(move || Ok(engine::client(&socket)));
     let here = client_of_ours()?;
-    let mut answers = Answers::new(reasons, args.reasons);
-    for talk in &chosen {
+    let mut answers = Tally::new(reasons, args.reasons);
+    for script in &chosen {
         let (right, here) = std::thread::scope(|scope| {
-            let right = scope.spawn(|| talk::run(talk, &theirs, docker));
-            let here = talk::run(talk, &here, ours);
+            let right = scope.spawn(|| cluster_script::run(script, &theirs, docker));
+            let here = cluster_script::run(script, &here, ours);
             let right = right
                 .join()
                 .unwrap_or_else(|_| Err(anyhow::anyhow!("it panicked")));
@@ -196,31 +196,31 @@ fn talks(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
                 .iter()
                 .for_each(|(line, answer)| println!("{line}: {answer}"));
         }
-        answers.compare(&talk.name, &right, &here);
+        answers.compare(&script.name, &right, &here);
     }
     Ok(answers.finish())
 }
 
-/// The talks of a directory that were asked for; prints their names if that is all that is wanted.
-fn chosen_talks(args: &Args, dir: &Path) -> Result<Vec<Talk>> {
+/// Returns the selected scripts in a directory, and prints their names for `--list`.
+fn selected_scripts(args: &Args, dir: &Path) -> Result<Vec<Script>> {
     let patterns = patterns(&args.cases)?;
-    let mut talks = talk::read(dir)?;
-    talks.retain(|talk| {
-        patterns.is_empty() || patterns.iter().any(|pattern| pattern.is_match(&talk.name))
+    let mut talks = cluster_script::read(dir)?;
+    talks.retain(|script| {
+        patterns.is_empty() || patterns.iter().any(|pattern| pattern.is_match(&script.name))
     });
-    ensure!(!talks.is_empty(), "no such talk");
+    ensure!(!talks.is_empty(), "no script matches; use --list to see the names");
     if args.list {
-        for talk in &talks {
-            println!("{:24} {} lines", talk.name, talk.lines.len());
+        for script in &talks {
+            println!("{:24} {} lines", script.name, script.lines.len());
         }
     }
     Ok(talks)
 }
 
-/// Types the same `docker` command lines at Docker Engine and here, and prints what comes back otherwise, and what is
-/// left in the kernel here.
-fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
-    let scripts = chosen_talks(args, dir)?;
+/// Runs the shell scripts against Docker Engine and `swarmd`. Prints the differences and any kernel
+/// resources that `swarmd` leaked.
+fn compare_shell_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
+    let scripts = selected_scripts(args, dir)?;
     if args.list {
         return Ok(ExitCode::SUCCESS);
     }
@@ -240,11 +240,11 @@ fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
     };
     let theirs = terminal("h2", engine.socket().to_owned())?;
     let ours = terminal("h1", lab::host_dir("h1").join("run/docker.sock"))?;
-    let mut answers = Answers::new(reasons, args.reasons);
+    let mut answers = Tally::new(reasons, args.reasons);
     for script in &scripts {
-        let before = kernel::look(&cluster, "h1")?;
-        let type_in = |terminal: &Terminal| -> Result<typed::Answers> {
-            let answers = typed::run(script, terminal);
+        let before = kernel::snapshot(&cluster, "h1")?;
+        let execute = |terminal: &Terminal| -> Result<shell_script::Transcript> {
+            let answers = shell_script::run(script, terminal);
             let cleared = terminal.clear();
             let answers =
                 answers.with_context(|| format!("{} on {}", script.name, terminal.host))?;
@@ -252,8 +252,8 @@ fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
             Ok(answers)
         };
         let (right, here) = std::thread::scope(|scope| {
-            let right = scope.spawn(|| type_in(&theirs));
-            let here = type_in(&ours);
+            let right = scope.spawn(|| execute(&theirs));
+            let here = execute(&ours);
             let right = right.join();
             (
                 right.unwrap_or_else(|_| Err(anyhow::anyhow!("it panicked"))),
@@ -262,7 +262,7 @@ fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
         });
         match (right, here) {
             (Ok(right), Ok(here)) => {
-                let [right, here] = typed::comparable(&right, &here)?;
+                let [right, here] = shell_script::comparable(&right, &here)?;
                 if args.facts {
                     right
                         .iter()
@@ -272,12 +272,12 @@ fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
             }
             (right, here) => {
                 for error in [right.err(), here.err()].into_iter().flatten() {
-                    answers.wrong(&format!("{}: {error:#}", script.name));
+                    answers.fail(&format!("{}: {error:#}", script.name));
                 }
             }
         }
-        for left in kernel::left(&cluster, "h1", &before)? {
-            answers.wrong(&format!("{}: left in the kernel: {left}", script.name));
+        for left in kernel::leaked(&cluster, "h1", &before)? {
+            answers.fail(&format!("{}: left in the kernel: {left}", script.name));
         }
     }
     if args.cases.is_empty() {
@@ -295,7 +295,7 @@ fn typed(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<ExitCode> {
 }
 
 fn client_of_ours() -> Result<Client> {
-    // Only namespaces are entered: the host is not needed for it.
+    // The CLI only needs the socket, so it runs outside the host's namespaces.
     let swarm = lab::bin_dir()?.join("swarm");
     let socket = lab::host_dir("h1").join("run/swarm.sock");
     Ok(Box::new(move || {
@@ -313,7 +313,7 @@ fn patterns(names: &[String]) -> Result<Vec<Regex>> {
     patterns.collect()
 }
 
-/// The cases that were asked for, and those that others are to be like.
+/// Returns the selected cases, plus the cases that their `like` fields refer to.
 fn choose<'a>(args: &Args, all: &'a [Case]) -> Result<Vec<&'a Case>> {
     let patterns = patterns(&args.cases)?;
     let wanted = |case: &&Case| match (args.quick, patterns.is_empty()) {
@@ -370,7 +370,7 @@ fn add_archive(path: &Path, cases: &mut Vec<Case>, images: &mut Vec<images::Imag
     add(&name, false, Some(&plain))
 }
 
-/// Makes the images of the cases, and those that they are made from.
+/// Builds the images of the cases, including their base images.
 fn make_images(all: &[images::Image], cases: &[&Case]) -> Result<()> {
     let archives = tempfile::tempdir()?;
     let storage = images::Storage::new(&Path::new(IMAGE_DIR).join("registry"), archives.path());
@@ -471,7 +471,7 @@ fn both(cases: &[&Case], probe: &Path) -> Result<(Outcomes, Outcomes)> {
     Ok((docker, ours))
 }
 
-/// What Docker shows, or what the case says is right.
+/// Returns the expected outcome: Docker's, with the case's overrides applied.
 fn right(case: &Case, docker: &Outcomes) -> Result<Outcome> {
     let model = case.like.as_ref().unwrap_or(&case.name);
     let mut right = docker
@@ -494,7 +494,7 @@ fn print_facts(case: &Case, right: &Outcome, here: &Outcome) {
     }
 }
 
-/// Differences without a reason, each with the cases that show it.
+/// Undocumented differences, each with the cases that show it.
 #[derive(Default)]
 struct Report {
     found: BTreeMap<Difference, Vec<String>>,
@@ -528,7 +528,7 @@ impl Report {
             };
             println!(
                 "{}\n    docker  {}\n    swarm   {}",
-                difference.fact, difference.right, difference.here
+                difference.fact, difference.expected, difference.actual
             );
             println!("    in      {}{more}", first.join(", "));
         }

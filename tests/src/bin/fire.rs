@@ -1,4 +1,4 @@
-//! Runs a cluster under fire, or only busy, and prints what came of it. See `docs/faults.md`.
+//! Command line of the linearizability and false-alarm tests. See `docs/faults.md`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use swarm_tests::cluster::Cluster;
-use swarm_tests::fire::{alarms, nemesis, run};
-use swarm_tests::museum;
+use swarm_tests::linearizability::{nemesis, run};
+use swarm_tests::{bug_injection, false_alarms};
 
-/// Breaks a cluster on purpose while clients use it, and checks what they were answered.
+/// Inject faults into a cluster under load and check that the responses are linearizable
 #[derive(Parser)]
 #[command(name = "tests/fire")]
 struct Args {
-    /// At least so many operations
+    /// Minimum number of operations
     #[arg(long, default_value_t = 100_000)]
     ops: u64,
     /// How many managers
@@ -22,16 +22,16 @@ struct Args {
     /// How many clients
     #[arg(long, default_value_t = 36)]
     clients: u16,
-    /// Decides what the clients do, and which faults come after the first round
+    /// Random seed for the clients and for the fault order after the first round
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Milliseconds that each fault holds
+    /// Duration of each fault in milliseconds
     #[arg(long, default_value_t = 2000)]
     hold: u64,
-    /// Only faults whose name contains this; may be given more than once. "nothing" is none at all
+    /// Only inject faults whose name contains this text (repeatable); "nothing" selects none
     #[arg(long)]
     only: Vec<String>,
-    /// Have the managers be wrong on purpose, by this bug of docs/museum.md, and pass when that is found out
+    /// Inject this bug from docs/museum.md into the managers, and pass only if it is detected
     #[arg(long)]
     bug: Option<String>,
     #[command(subcommand)]
@@ -40,7 +40,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Part {
-    /// Keep the machine busy, stall disks, silence nodes: no false alarm, and no missed one
+    /// Check failure detection under CPU load, slow disks and unreachable nodes
     Alarms {
         /// Minutes with all cores busy
         #[arg(long, default_value_t = 10)]
@@ -71,7 +71,7 @@ fn fire(args: Args) -> Result<()> {
             let managers = usize::from(args.managers);
             let bug = args.bug.as_deref();
             if let Some(bug) = bug {
-                museum::put_back(bug)?;
+                bug_injection::inject(bug)?;
             }
             let mut cluster = Cluster::up(managers, managers)?;
             let options = run::Options {
@@ -100,12 +100,12 @@ fn fire(args: Args) -> Result<()> {
         }
         Some(Part::Alarms { minutes, stalled }) => {
             let mut cluster = Cluster::up(5, 3)?;
-            let options = alarms::Options {
+            let options = false_alarms::Options {
                 busy: Duration::from_secs(60 * minutes),
                 stalled: Duration::from_secs(stalled),
-                ..alarms::Options::default()
+                ..false_alarms::Options::default()
             };
-            println!("{}", alarms::run(&mut cluster, &options)?.verdict()?);
+            println!("{}", false_alarms::run(&mut cluster, &options)?.verdict()?);
         }
     }
     Ok(())

@@ -38,9 +38,9 @@ enum Verb {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
-    /// Print what has `docker` and `swarm` speak to a host: eval "$(deploy/lab env h1)"
+    /// Print shell commands that point `docker` and `swarm` at a host: eval "$(deploy/lab env h1)"
     Env {
-        /// To the whole cluster, by this manager
+        /// Use this manager's cluster-wide Docker socket
         #[arg(long)]
         swarm: bool,
         /// h1, h2…
@@ -73,49 +73,49 @@ enum Verb {
     },
     /// Drop every packet between two hosts, both ways
     Cut {
-        /// One
+        /// First host
         a: String,
-        /// The other
+        /// Second host
         b: String,
         /// Only the packets that the first one sends to the second
         #[arg(long)]
         one_way: bool,
     },
-    /// Lose some of the packets that a host sends and is sent, at random
+    /// Randomly drop some of the packets to and from a host
     Loss {
         /// h1, h2…
         host: String,
-        /// How many: 5%
+        /// Percentage to drop, such as 5%
         share: String,
     },
-    /// Let each fsync of a host's swarmd take longer
+    /// Delay each fsync of a host's swarmd
     SlowDisk {
         /// h1, h2…
         host: String,
-        /// By how much: 200ms
+        /// Delay, such as 200ms
         delay: String,
     },
-    /// Let a host's state directory have no space left
+    /// Simulate a full disk for a host's state directory
     FullDisk {
         /// h1, h2…
         host: String,
     },
-    /// Let the wall clock of a host's swarmd be wrong
+    /// Offset the wall clock of a host's swarmd
     Skew {
         /// h1, h2…
         host: String,
-        /// By how much: +90s is ahead, -90s behind
+        /// Offset: +90s is ahead, -90s is behind
         #[arg(allow_hyphen_values = true)]
         by: String,
     },
     /// Undo all cuts, losses, and faults of disks and clocks
     Heal,
-    /// What the registry serves
+    /// Show the images in the lab's registry
     Image {
         #[command(subcommand)]
         verb: ImageVerb,
     },
-    /// What runs
+    /// Show the hosts and their swarmd processes
     Status,
     /// Remove everything the lab made, and only that
     Down,

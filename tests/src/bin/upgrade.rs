@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use clap::Parser;
 use swarm_proto::level::LEVEL;
-use swarm_tests::cluster::{Cluster, PATIENCE, TaskLine, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, TaskLine, busybox, nginx};
 use swarm_tests::lab::{Lab, LabConfig, wait_until};
 use swarm_tests::load::{Fetcher, Writer, container_pid};
 
@@ -25,7 +25,7 @@ struct Args {
 const MANAGERS: [&str; 3] = ["h1", "h2", "h3"];
 const WORKER: &str = "h4";
 
-/// Log entries between snapshots while the test wants them, and while it wants none.
+/// Snapshot intervals in log entries: one to force snapshots, one to prevent them.
 const OFTEN: u64 = 200;
 const NEVER: u64 = 1_000_000;
 /// More log entries than a leader keeps: 2,000 before its last snapshot.
@@ -100,7 +100,7 @@ fn form(cluster: &Cluster) -> Result<()> {
         let manager = format!("{addr}:2377");
         cluster.swarm(host, &["join", "--token", token.trim(), &manager])?;
     }
-    cluster.wait_ready(PATIENCE)
+    cluster.wait_ready(WAIT_TIMEOUT)
 }
 
 /// The first upgrade step of the manual, with the new CLI against the old manager: gives the nodes time to restart.
@@ -143,23 +143,23 @@ fn create_services(cluster: &Cluster) -> Result<()> {
 fn create_history(cluster: &Cluster) -> Result<()> {
     cluster.set_snapshot_intervals("h1", 1..5)?;
     for host in MANAGERS {
-        wait_until(PATIENCE, &format!("{host} has a snapshot"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{host} has a snapshot"), || {
             cluster.newest_snapshot(host).map(Some)
         })?;
     }
     cluster.set_snapshot_intervals("h1", [NEVER])?;
     cluster.swarm("h1", &["node", "demote", "h3"])?;
-    wait_until(PATIENCE, "h3 is a worker", || {
+    wait_until(WAIT_TIMEOUT, "h3 is a worker", || {
         let output = cluster.run("h3", &["test", "-e", "/var/lib/swarm/raft/member"])?;
         Ok((!output.status.success()).then_some(()))
     })?;
     cluster.swarm("h1", &["node", "promote", "h3"])?;
-    cluster.wait_ready(PATIENCE)
+    cluster.wait_ready(WAIT_TIMEOUT)
 }
 
 fn upgrade(cluster: &mut Cluster, host: &str, to: &Path) -> Result<()> {
     cluster.upgrade(host, to)?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
     println!("{host} upgraded");
     Ok(())
 }
@@ -170,7 +170,7 @@ fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
     cluster.stop(host)?;
     // In batches: an election on a busy machine fails a write, and only its batch is repeated.
     let write = |intervals: &[u64]| {
-        wait_until(PATIENCE, "the log has moved on", || {
+        wait_until(WAIT_TIMEOUT, "the log has moved on", || {
             let leader = cluster.leader(others[0])?;
             let written = cluster.set_snapshot_intervals(&leader, intervals.iter().copied());
             written.map(Some)
@@ -181,7 +181,7 @@ fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
     write(&[NEVER])?;
     cluster.start(host)?;
     wait_until(
-        PATIENCE,
+        WAIT_TIMEOUT,
         &format!("{host} has the leader's snapshot"),
         || {
             let own = cluster.newest_snapshot(host)?;
@@ -190,7 +190,7 @@ fn catch_up_by_snapshot(cluster: &mut Cluster, host: &str) -> Result<()> {
             Ok(others.iter().any(is_copy).then_some(()))
         },
     )?;
-    cluster.wait_ready(PATIENCE)
+    cluster.wait_ready(WAIT_TIMEOUT)
 }
 
 /// Checks that a manager of the old build applies the decisions of an upgraded leader.
@@ -235,7 +235,7 @@ fn check_old_containers(cluster: &Cluster, before: &Containers, confined: &[Stri
         if task.name == "probe.1" {
             ensure!(log == "started\n", "the log of {}: {log}", task.name);
             cluster.sh(&task.node, &task.name, "rm checks")?;
-            wait_until(PATIENCE, "a health check has run", || {
+            wait_until(WAIT_TIMEOUT, "a health check has run", || {
                 cluster.sh(&task.node, &task.name, "ls checks").map(Some)
             })?;
         }
@@ -246,7 +246,7 @@ fn check_old_containers(cluster: &Cluster, before: &Containers, confined: &[Stri
 /// Checks that every manager knows that every node is upgraded.
 fn check_new_features(cluster: &Cluster) -> Result<()> {
     for host in MANAGERS {
-        wait_until(PATIENCE, &format!("{host} has level {LEVEL}"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{host} has level {LEVEL}"), || {
             let info = cluster.swarm(host, &["info"])?;
             let level = format!("Feature Level: {LEVEL}\n");
             Ok(info.contains(&level).then_some(()))
@@ -272,7 +272,7 @@ fn remove_old_containers(cluster: &Cluster, old: &Containers) -> Result<()> {
         let gone = format!(
             "! test -e /var/lib/swarm/runtime/containers/{id} && ! test -e /run/swarm/netns/{id}"
         );
-        wait_until(PATIENCE, &format!("{} is removed", task.name), || {
+        wait_until(WAIT_TIMEOUT, &format!("{} is removed", task.name), || {
             cluster.host_sh(&task.node, &gone).map(Some)
         })?;
     }

@@ -21,7 +21,7 @@ const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 /// The archives in the directory that [`EXTRA`] names; none if it is not set. Prints their number.
 ///
 /// # Errors
-/// The directory is missing or has no archive.
+/// Fails if the directory is missing or has no archive.
 pub fn extra() -> Result<Vec<PathBuf>> {
     let Some(dir) = std::env::var_os(EXTRA) else {
         println!("0 additional image archives: {EXTRA} is not set");
@@ -39,7 +39,7 @@ pub fn extra() -> Result<Vec<PathBuf>> {
 /// The absolute paths of the `*.tar`, `*.tar.gz` and `*.tgz` files in a directory, sorted.
 ///
 /// # Errors
-/// The directory is missing or has none.
+/// Fails if the directory is missing or has none.
 pub fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).with_context(|| format!("cannot read {dir:?}"))? {
@@ -64,16 +64,16 @@ pub struct Saved {
     pub tags: Vec<String>,
     /// Its configuration, byte for byte.
     pub config: Vec<u8>,
-    /// Lowest first.
+    /// Layers, lowest first.
     pub layers: Vec<Layer>,
 }
 
 /// A layer as the archive stores it.
 #[derive(Debug)]
 pub struct Layer {
-    /// As the manifest says, or as Docker would push it.
+    /// Media type from the manifest, or the type that Docker would push.
     pub media_type: String,
-    /// Possibly compressed.
+    /// Contents, possibly compressed.
     pub data: Vec<u8>,
 }
 
@@ -85,7 +85,7 @@ impl Layer {
     }
 }
 
-/// "sha256:…"
+/// Returns the digest of `data` as "sha256:…".
 #[must_use]
 pub fn digest(data: &[u8]) -> String {
     format!("sha256:{:x}", Sha256::digest(data))
@@ -94,7 +94,7 @@ pub fn digest(data: &[u8]) -> String {
 /// Decompresses gzip or zstd; returns other data unchanged.
 ///
 /// # Errors
-/// The data is damaged.
+/// Fails if the data is damaged.
 pub fn decompress(data: &[u8]) -> Result<Vec<u8>> {
     if data.starts_with(ZSTD) {
         return Ok(zstd::decode_all(data)?);
@@ -110,7 +110,7 @@ pub fn decompress(data: &[u8]) -> Result<Vec<u8>> {
 /// The images in an archive. Of a multi-platform image, the first one that the archive contains.
 ///
 /// # Errors
-/// The file is not an image archive.
+/// Fails if the file is not an image archive.
 pub fn read(path: &Path) -> Result<Vec<Saved>> {
     let read = || -> Result<Vec<Saved>> {
         let files = Files::of(&decompress(&fs::read(path)?)?)?;
@@ -229,7 +229,7 @@ impl Files {
     }
 }
 
-/// What is at a path of a file system.
+/// A file system entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Node {
     /// A directory.
@@ -240,7 +240,7 @@ pub enum Node {
         mode: u32,
         /// UID and GID.
         owner: (u64, u64),
-        /// Of its contents.
+        /// Digest of the contents.
         digest: String,
     },
     /// A symbolic link, with its target.
@@ -251,7 +251,7 @@ pub enum Node {
 /// and FIFOs are left out.
 ///
 /// # Errors
-/// A layer is damaged.
+/// Fails if a layer is damaged.
 pub fn flatten<'a>(layers: impl IntoIterator<Item = &'a [u8]>) -> Result<BTreeMap<PathBuf, Node>> {
     let mut tree: BTreeMap<PathBuf, Node> = BTreeMap::new();
     for layer in layers {

@@ -1,4 +1,4 @@
-//! Cases: an image, flags, and what the probe is to do there.
+//! Comparison cases: an image, flags, and arguments for the probe.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,39 +12,39 @@ use serde::Deserialize;
 pub struct Case {
     /// Letters, digits and `-`; unique.
     pub name: String,
-    /// Of `tests/cases/*.toml`, or one of the lab's; without it, the one that is called like the case.
+    /// An image from `tests/cases/*.toml` or the lab. Defaults to the name of the case.
     #[serde(default)]
     pub image: String,
-    /// As `service create` takes them, in the words of a shell.
+    /// Flags for `service create`, with shell quoting.
     #[serde(default)]
     pub flags: String,
-    /// What follows the image: for the probe, groups of facts and `then …`.
+    /// Arguments after the image. The probe takes fact groups and `then …`.
     #[serde(default)]
     pub args: String,
-    /// The image says what is run; otherwise the probe is the entrypoint.
+    /// Whether to run the image's entrypoint instead of the probe.
     #[serde(default)]
     pub own_entrypoint: bool,
-    /// What the container writes to its standard streams is compared as well.
+    /// Whether to also compare standard output and standard error.
     #[serde(default)]
     pub output: bool,
-    /// The container is told to stop as soon as it has written "ready" into its facts.
+    /// Whether to stop the container once its facts contain `ready = true`.
     #[serde(default)]
     pub stop: bool,
-    /// Only services have this: Docker is given `service create`, not `run`.
+    /// Whether Docker must use `service create` instead of `run`, for service-only features.
     #[serde(default)]
     pub service: bool,
-    /// In the short selection.
+    /// Whether `--quick` includes the case.
     #[serde(default)]
     pub quick: bool,
-    /// Takes minutes: only when it is named.
+    /// Whether the case takes minutes and therefore runs only when named.
     #[serde(default)]
     pub slow: bool,
-    /// The right result is Docker's for another case, since the engine cannot run this one.
+    /// Another case whose Docker result is expected, if Docker cannot run this case.
     pub like: Option<String>,
-    /// Right values of facts that the engine is too old for.
+    /// Expected values of facts for which the installed Docker Engine is too old.
     #[serde(default)]
     pub right: BTreeMap<String, String>,
-    /// Says why `like` or `right` is right.
+    /// Evidence for `like` or `right`.
     pub source: Option<String>,
 }
 
@@ -68,15 +68,15 @@ impl Case {
     /// The flags, split as a shell would.
     ///
     /// # Errors
-    /// A quote is not closed.
+    /// Fails if a quote is not closed.
     pub fn flags(&self) -> Result<Vec<String>> {
         shlex::split(&self.flags).with_context(|| format!("flags of {}: an open quote", self.name))
     }
 
-    /// What follows the image, split as a shell would.
+    /// The arguments after the image, split as a shell would.
     ///
     /// # Errors
-    /// A quote is not closed.
+    /// Fails if a quote is not closed.
     pub fn args(&self) -> Result<Vec<String>> {
         shlex::split(&self.args).with_context(|| format!("args of {}: an open quote", self.name))
     }
@@ -85,7 +85,7 @@ impl Case {
 /// All cases of a directory, in the order of its files.
 ///
 /// # Errors
-/// A file cannot be read, or two cases have one name.
+/// Fails if a file cannot be read, or two cases have one name.
 pub fn read(dir: &Path) -> Result<Vec<Case>> {
     let mut cases: Vec<Case> = Vec::new();
     for path in files(dir)? {
@@ -98,7 +98,7 @@ pub fn read(dir: &Path) -> Result<Vec<Case>> {
         let good = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         ensure!(
             case.name.bytes().all(good) && case.name.len() <= 50,
-            "not a name of a case: {}",
+            "invalid case name: {}",
             case.name
         );
         ensure!(
@@ -109,7 +109,7 @@ pub fn read(dir: &Path) -> Result<Vec<Case>> {
         let explained = case.source.is_some() || (case.like.is_none() && case.right.is_empty());
         ensure!(
             explained,
-            "{} says what is right without a source",
+            "{} sets `like` or `right` but has no `source`",
             case.name
         );
     }
@@ -119,7 +119,7 @@ pub fn read(dir: &Path) -> Result<Vec<Case>> {
 /// The files of cases, sorted.
 ///
 /// # Errors
-/// The directory cannot be read.
+/// Fails if the directory cannot be read.
 pub fn files(dir: &Path) -> Result<Vec<std::path::PathBuf>> {
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();

@@ -1,5 +1,5 @@
-//! How an engine is told to run a case. Another engine, or another way to speak with one, is another
-//! [`Driver`]; everything else is the same for all.
+//! Drivers that run a case on an engine. Each engine or interface implements [`Driver`]; the rest
+//! of the comparison is shared.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -10,57 +10,57 @@ use super::case::Case;
 
 /// How a container has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// With this exit status; and what the engine says about it, for people.
+pub enum Termination {
+    /// Exited, with the exit status and the engine's message.
     Exited(i32, String),
     /// Its program was never started, for this reason.
     NotStarted(String),
-    /// It was stopped, and the engine remembers nothing more.
+    /// Stopped, and the engine no longer has a record of it.
     Gone,
-    /// It runs, or waits, for longer than a case may take.
-    Endless,
+    /// Still running or pending when the case timed out.
+    TimedOut,
 }
 
 /// An engine.
 pub trait Driver: Sync {
-    /// For people, and the name of the directory of its facts.
+    /// Display name, also used as the directory name for its facts.
     fn name(&self) -> &'static str;
 
-    /// Starts a case and does not wait for it. `mount` is a directory for [`PLACE`], with the probe in it.
+    /// Starts a case without waiting. `mount` holds the probe and is mounted at [`PROBE_DIR`].
     ///
     /// # Errors
-    /// The engine refuses; the error is its message.
+    /// Fails if the engine rejects the request; the error is its message.
     fn start(&self, case: &Case, mount: &std::path::Path) -> Result<()>;
 
-    /// Those of the cases that have ended.
+    /// Returns the cases in `running` that have ended.
     ///
     /// # Errors
-    /// The engine does not answer.
-    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Ending)>>;
+    /// Fails if the engine does not answer.
+    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Termination)>>;
 
-    /// Asks a container to stop, as a person would, and does not wait for it.
+    /// Requests a graceful stop without waiting for it.
     ///
     /// # Errors
-    /// The engine refuses.
+    /// Fails if the engine rejects the request.
     fn stop(&self, case: &Case) -> Result<()>;
 
-    /// What it wrote: standard output, standard error.
+    /// Returns the container's standard output and standard error.
     ///
     /// # Errors
-    /// The engine does not have it.
+    /// Fails if the logs are unavailable.
     fn output(&self, case: &Case) -> Result<(String, String)>;
 
-    /// Removes what is left of a case.
+    /// Removes the case's container or service.
     ///
     /// # Errors
-    /// The engine refuses.
+    /// Fails if the engine rejects the request.
     fn remove(&self, case: &Case) -> Result<()>;
 }
 
-/// Where the probe finds itself, and writes its facts.
-pub const PLACE: &str = "/.probe";
+/// Directory in the container that holds the probe and its output.
+pub const PROBE_DIR: &str = "/.probe";
 
-/// A client program, ready to be given arguments.
+/// Factory for a CLI command without arguments.
 pub type Client = Box<dyn Fn() -> Result<Command> + Sync + Send>;
 
 fn call(client: &Client, args: &[String]) -> Result<(String, String)> {
@@ -74,7 +74,7 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }
 
-/// What stands before the image in both forms, and everything after it.
+/// Builds the arguments that `run` and `service create` share.
 fn common(
     case: &Case,
     mount: &std::path::Path,
@@ -83,10 +83,10 @@ fn common(
 ) -> Result<Vec<String>> {
     let mut args = vec![
         "--mount".to_owned(),
-        format!("type=bind,src={},dst={PLACE}", mount.display()),
+        format!("type=bind,src={},dst={PROBE_DIR}", mount.display()),
     ];
     if !case.own_entrypoint {
-        args.extend(["--entrypoint".to_owned(), format!("{PLACE}/probe")]);
+        args.extend(["--entrypoint".to_owned(), format!("{PROBE_DIR}/probe")]);
     }
     args.extend(flags);
     args.push(image.to_owned());
@@ -94,13 +94,13 @@ fn common(
     Ok(args)
 }
 
-/// `docker run`, with the flags of a service in the words of `run`.
+/// Runs cases with `docker run`, translating their service flags.
 pub struct Containers {
     /// Docker's client.
     pub client: Client,
-    /// A network that was created: only there has a container Docker's name server, as all have here.
+    /// A user-defined network. Docker provides its DNS server only there; `swarm` always does.
     pub network: &'static str,
-    /// What stands before the name of an image: "HOST:PORT/".
+    /// Prefix of image names: "HOST:PORT/".
     pub registry: String,
 }
 
@@ -116,7 +116,7 @@ const RUN: &[(&str, &str)] = &[
     ("--dns-option", "--dns-option"),
 ];
 
-/// A flag of `service create`, as `run` has it.
+/// Translates a `service create` flag to its `run` equivalent.
 fn for_run(flag: &str) -> Result<String> {
     let (name, value) = flag
         .split_once('=')
@@ -163,7 +163,7 @@ impl Driver for Containers {
         call(&self.client, &args).map(drop)
     }
 
-    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Ending)>> {
+    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Termination)>> {
         let format =
             "{{.Name}}|{{.State.Status}}|{{.State.ExitCode}}|{{.State.OOMKilled}}|{{.State.Error}}";
         let mut args = words(&["inspect", "--type=container", "--format", format]);
@@ -179,7 +179,7 @@ impl Driver for Containers {
             } else {
                 ""
             };
-            let ending = Ending::Exited(status.parse().ok()?, format!("{killed}{error}"));
+            let ending = Termination::Exited(status.parse().ok()?, format!("{killed}{error}"));
             Some((name.trim_start_matches('/').to_owned(), ending))
         };
         Ok(text.lines().filter_map(parse).collect())
@@ -204,13 +204,13 @@ impl Driver for Containers {
 
 /// `service create`, of Docker or of `swarm`.
 pub struct Services {
-    /// For people, and of the directory.
+    /// Display name and directory name.
     pub name: &'static str,
     /// The client program.
     pub client: Client,
-    /// What stands before the name of an image: "HOST:PORT/".
+    /// Prefix of image names: "HOST:PORT/".
     pub registry: String,
-    /// What prints the output of the only task of a service.
+    /// Returns the arguments that print the logs of a service's only task.
     pub logs: fn(&str) -> Vec<String>,
 }
 
@@ -233,7 +233,7 @@ impl Driver for Services {
         call(&self.client, &args).map(drop)
     }
 
-    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Ending)>> {
+    fn ended(&self, running: &[&Case]) -> Result<Vec<(String, Termination)>> {
         let mut args = words(&[
             "service",
             "ps",
@@ -248,21 +248,21 @@ impl Driver for Services {
             let [name, state, error] = parts[..] else {
                 return None;
             };
-            let said = error
+            let exit_code = error
                 .split("non-zero exit (")
                 .nth(1)
                 .and_then(|text| text.split([')', ':']).next());
-            let status = said.and_then(|number| number.parse().ok());
+            let status = exit_code.and_then(|number| number.parse().ok());
             let error = error.trim_matches('"').to_owned();
             let ending = match (state.split(' ').next()?, status) {
                 ("Complete" | "Shutdown", status) => {
-                    Some(Ending::Exited(status.unwrap_or(0), error))
+                    Some(Termination::Exited(status.unwrap_or(0), error))
                 }
-                ("Failed", Some(status)) => Some(Ending::Exited(status, error)),
-                ("Failed" | "Rejected" | "Orphaned", _) => Some(Ending::NotStarted(error)),
-                // It would wait until another node comes.
+                ("Failed", Some(status)) => Some(Termination::Exited(status, error)),
+                ("Failed" | "Rejected" | "Orphaned", _) => Some(Termination::NotStarted(error)),
+                // The task would stay pending until another node joins.
                 ("Pending", _) if error.contains("no suitable node") => {
-                    Some(Ending::NotStarted(error))
+                    Some(Termination::NotStarted(error))
                 }
                 _ => None,
             };
@@ -272,11 +272,11 @@ impl Driver for Services {
                 .to_owned();
             Some((name, ending))
         };
-        let tasks: Vec<(String, Option<Ending>)> = text.lines().filter_map(parse).collect();
+        let tasks: Vec<(String, Option<Termination>)> = text.lines().filter_map(parse).collect();
         let gone = running
             .iter()
             .filter(|case| case.stop && !tasks.iter().any(|(name, _)| *name == case.name))
-            .map(|case| (case.name.clone(), Ending::Gone));
+            .map(|case| (case.name.clone(), Termination::Gone));
         let gone: Vec<_> = gone.collect();
         Ok(tasks
             .into_iter()
@@ -302,7 +302,7 @@ impl Driver for Services {
     }
 }
 
-/// For what returns only when a container has ended.
+/// Spawns a command that blocks until a container exits, without waiting for it.
 fn client_in_background(client: &Client, args: &[&str]) -> Result<()> {
     let mut child = client()?
         .args(args)
@@ -314,7 +314,7 @@ fn client_in_background(client: &Client, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// The directory of one case's answer.
+/// Returns the host directory for one case's probe and output.
 #[must_use]
 pub fn place(root: &std::path::Path, driver: &dyn Driver, case: &Case) -> PathBuf {
     root.join(driver.name()).join(&case.name)
@@ -325,7 +325,7 @@ mod tests {
     use super::for_run;
 
     #[test]
-    fn a_service_s_flags_in_the_words_of_run() {
+    fn service_flags_translate_to_run_flags() {
         let translated = |flag| for_run(flag).unwrap_or_default();
         assert_eq!(translated("--limit-memory=64m"), "--memory=64m");
         assert_eq!(translated("--host"), "--add-host");

@@ -1,4 +1,4 @@
-//! Facts that two engines gave, made comparable, and what differs.
+//! Parses, normalizes and compares the facts from two engines, and reads documented differences.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,10 +6,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use regex::Regex;
 
-/// What the probe wrote, and what the engine said: by key.
+/// Values reported by the probe and the engine, by key.
 pub type Facts = BTreeMap<String, String>;
 
-/// Reads lines of `key = value`. A key that comes again adds to its value.
+/// Parses `key = value` lines. Values of a repeated key are concatenated.
 #[must_use]
 pub fn parse(text: &str) -> Facts {
     let mut facts = Facts::new();
@@ -28,10 +28,10 @@ pub fn parse(text: &str) -> Facts {
     facts
 }
 
-/// Takes out what is different in each container: its ID, its address, and times since `begin` (Unix seconds).
+/// Masks values that vary per container: its ID, address, and times since `begin` (Unix seconds).
 ///
 /// # Errors
-/// None that a caller could cause.
+/// Fails only if a built-in regular expression is invalid.
 pub fn comparable(facts: Facts, begin: i64) -> Result<Facts> {
     let id = Regex::new("^[0-9a-z]{12}$")?;
     let id = facts
@@ -69,26 +69,26 @@ pub fn comparable(facts: Facts, begin: i64) -> Result<Facts> {
     Ok(facts.into_iter().map(clean).collect())
 }
 
-/// One fact that is not the same.
+/// A fact whose values differ.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Difference {
     /// Its key.
     pub fact: String,
-    /// What it should be.
-    pub right: String,
-    /// What it is here.
-    pub here: String,
+    /// The expected value.
+    pub expected: String,
+    /// The value from `swarm`.
+    pub actual: String,
 }
 
-/// The fact that says how the container has ended.
+/// Key of the fact that describes how the container ended.
 pub const ENDS: &str = "ends";
 
-/// What differs, by key. Where only one of the two programs has run, nothing but its end counts.
+/// Returns the differences by key. If the probe ran on only one engine, compares only [`ENDS`].
 #[must_use]
-pub fn differences(right: &Facts, here: &Facts) -> Vec<Difference> {
-    // Every answer of the probe begins with its arguments.
-    let only_the_end = right.contains_key("args") != here.contains_key("args");
-    let keys: std::collections::BTreeSet<&String> = right.keys().chain(here.keys()).collect();
+pub fn differences(expected: &Facts, actual: &Facts) -> Vec<Difference> {
+    // The probe's output always starts with its arguments.
+    let only_the_end = expected.contains_key("args") != actual.contains_key("args");
+    let keys: std::collections::BTreeSet<&String> = expected.keys().chain(actual.keys()).collect();
     let value = |facts: &Facts, key: &String| {
         facts
             .get(key)
@@ -99,32 +99,32 @@ pub fn differences(right: &Facts, here: &Facts) -> Vec<Difference> {
         .filter(|key| !only_the_end || *key == ENDS)
         .map(|key| Difference {
             fact: key.clone(),
-            right: value(right, key),
-            here: value(here, key),
+            expected: value(expected, key),
+            actual: value(actual, key),
         })
-        .filter(|difference| difference.right != difference.here)
+        .filter(|difference| difference.expected != difference.actual)
         .collect()
 }
 
-/// A line of the table in `docs/compare.md`: a difference that is meant.
+/// An intended difference: one row of a table in `docs/compare.md`.
 #[derive(Debug)]
 pub struct Reason {
-    /// As it stands there, for people.
+    /// The row's text, for display.
     pub line: String,
     patterns: [Regex; 4],
 }
 
 impl Reason {
-    /// Whether the line is about one case by its name, and not about all.
+    /// Whether the row matches `case` by name rather than applying to all cases.
     #[must_use]
     pub fn names(&self, case: &str) -> bool {
         !self.patterns[0].is_match("") && self.patterns[0].is_match(case)
     }
 
-    /// Whether this is the difference that the line is about.
+    /// Whether the row matches this difference.
     #[must_use]
     pub fn explains(&self, case: &str, difference: &Difference) -> bool {
-        let texts = [case, &difference.fact, &difference.right, &difference.here];
+        let texts = [case, &difference.fact, &difference.expected, &difference.actual];
         self.patterns
             .iter()
             .zip(texts)
@@ -132,10 +132,11 @@ impl Reason {
     }
 }
 
-/// Reads the first table below a text ("" for the first of all): cases, fact, Docker, here, reason. `*` stands for anything.
+/// Reads the first table after the text `below` ("" for the first in the file). Its columns are
+/// cases, fact, Docker's value, our value and reason; `*` is a wildcard.
 ///
 /// # Errors
-/// The file has no such table, or a line of it lacks a column.
+/// Fails if the file has no such table, or a line of it lacks a column.
 pub fn reasons(file: &Path, below: &str) -> Result<Vec<Reason>> {
     let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
     let at = text.find(below).with_context(|| below.to_owned())?;
@@ -158,7 +159,7 @@ fn parse_reasons(text: &str) -> Result<Vec<Reason>> {
             .split('|')
             .map(|cell| cell.trim().trim_matches('`').replace('\u{1}', "|"))
             .collect();
-        let [cases, fact, right, here, reason] = &cells[..] else {
+        let [cases, fact, expected, actual, reason] = &cells[..] else {
             anyhow::bail!("not five columns: {line}");
         };
         ensure!(!reason.is_empty(), "no reason: {line}");
@@ -167,8 +168,8 @@ fn parse_reasons(text: &str) -> Result<Vec<Reason>> {
         let patterns = [
             pattern(cases)?,
             pattern(fact)?,
-            pattern(right)?,
-            pattern(here)?,
+            pattern(expected)?,
+            pattern(actual)?,
         ];
         reasons.push(Reason {
             line: line.to_owned(),
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_are_compared_without_what_is_their_own() -> Result<()> {
+    fn per_container_values_are_masked() -> Result<()> {
         let docker = "host name = c9a7992ee470\nenv/HOSTNAME = \"c9a7992ee470\"\ntree/a = file of 1 (aa), 644 0:0, 100.000000001\n\
                       tree/etc/hosts = file of 9 (bb), 644 0:0, 5000.000000001\nhosts = 172.17.0.2 x\n";
         let ours = "host name = aao8e4ons35q\nenv/HOSTNAME = \"aao8e4ons35q\"\ntree/a = file of 1 (aa), 644 0:0, 100.000000002\n\
@@ -204,10 +205,10 @@ mod tests {
     fn a_reason_explains_what_it_names_and_nothing_else() -> Result<()> {
         let table = "text\n\n| Cases | Fact | Docker | Here | Reason |\n|---|---|---|---|---|\n| `tty-*` | `a*c` | `1` | `*` | better |\n\nmore";
         let reasons = parse_reasons(table)?;
-        let difference = |fact: &str, right: &str| Difference {
+        let difference = |fact: &str, expected: &str| Difference {
             fact: fact.to_owned(),
-            right: right.to_owned(),
-            here: "2".to_owned(),
+            expected: expected.to_owned(),
+            actual: "2".to_owned(),
         };
         assert!(reasons[0].explains("tty-1", &difference("a/b.c", "1")));
         assert!(!reasons[0].explains("user", &difference("a/b.c", "1")));

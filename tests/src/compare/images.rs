@@ -1,7 +1,7 @@
-//! Makes images from their description, layer by layer, and puts them into the storage of the lab's registry.
+//! Builds images from their descriptions and stores them in the lab's registry.
 //!
-//! Written straight into the registry's files: builders and registries refuse or repair what is odd, and odd
-//! images are what this is for.
+//! Writes the registry's files directly, because builders and registries reject or repair the
+//! unusual images that these tests need.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,9 +24,9 @@ const DOCKER: &str = "application/vnd.docker.distribution.manifest.v2+json";
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Image {
-    /// Of the repository; unique.
+    /// Unique repository name.
     pub name: String,
-    /// Begins with the layers and the configuration of this image: one described before, or one of the lab.
+    /// Base image: an image described earlier, or one of the lab's images.
     pub from: Option<String>,
     /// An image archive: the file name of a sample (`archives/samples.toml`), or an absolute path.
     pub archive: Option<String>,
@@ -40,10 +40,10 @@ pub struct Image {
     pub build: Option<String>,
     #[serde(default)]
     layers: Vec<Vec<Entry>>,
-    /// Layers as they are, byte for byte: files in `tests/cases/archives`. They come last.
+    /// Prebuilt layer files in `tests/cases/archives`, appended last and unchanged.
     #[serde(default)]
     files: Vec<String>,
-    /// How often the layers are added; `{n}` in paths and texts counts.
+    /// Number of times to repeat `layers`; `{n}` in paths and texts is the iteration number.
     #[serde(default = "once")]
     times: usize,
     /// How layers are compressed: "gzip", "zstd" or "none".
@@ -52,22 +52,22 @@ pub struct Image {
     /// Fields of the configuration's `config`.
     #[serde(default)]
     config: BTreeMap<String, Value>,
-    /// Fields beside `config`.
+    /// Top-level fields of the configuration.
     #[serde(default)]
     top: BTreeMap<String, Value>,
-    /// Fields that are left out, of the configuration and its `config`.
+    /// Fields to remove from the configuration and its `config`.
     #[serde(default)]
     without: Vec<String>,
     /// Fields of the configuration's `config` that are null.
     #[serde(default)]
     nulls: Vec<String>,
-    /// The manifest is of Docker's schema 2.
+    /// Whether the manifest uses Docker's schema 2.
     #[serde(default)]
     docker: bool,
     /// Fields of the manifest, or of the index.
     #[serde(default)]
     manifest: BTreeMap<String, Value>,
-    /// Not an image but a list of them.
+    /// If not empty, the result is an index of these images.
     #[serde(default)]
     index: Vec<Listed>,
 }
@@ -84,7 +84,7 @@ impl Image {
     }
 }
 
-/// An entry of an index: an image described before, and what is said of it.
+/// An index entry: an image described earlier, with its platform and annotations.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Listed {
@@ -102,23 +102,23 @@ enum Compression {
     None,
 }
 
-/// One entry of a layer. Exactly one of the kinds is given: its path.
+/// A layer entry. Exactly one of the fields `file` to `opaque` is set, to the entry's path.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Entry {
     file: Option<String>,
     dir: Option<String>,
-    /// With `to`.
+    /// Symbolic link to `to`.
     link: Option<String>,
-    /// With `to`: a path from the root.
+    /// Hard link to `to`, a path from the root.
     hard: Option<String>,
-    /// With `number`.
+    /// Character device with the major and minor in `number`.
     char: Option<String>,
     block: Option<String>,
     pipe: Option<String>,
-    /// Deletes what earlier layers have there.
+    /// Whiteout: deletes this path from lower layers.
     gone: Option<String>,
-    /// Hides what earlier layers have in this directory.
+    /// Opaque whiteout: hides this directory's contents in lower layers.
     opaque: Option<String>,
     to: String,
     text: String,
@@ -145,7 +145,7 @@ struct File {
 /// The images that are described in a directory.
 ///
 /// # Errors
-/// A file cannot be read.
+/// Fails if a file cannot be read.
 pub fn read(dir: &Path) -> Result<Vec<Image>> {
     let mut images = Vec::new();
     for path in super::case::files(dir)? {
@@ -163,7 +163,7 @@ pub struct Storage {
     archives: PathBuf,
 }
 
-/// What a manifest says of a blob.
+/// Digest and size of a blob.
 #[derive(Clone, Debug)]
 struct Blob {
     digest: String,
@@ -184,7 +184,7 @@ impl Storage {
     /// The lowest layer of an image in the registry.
     ///
     /// # Errors
-    /// There is no such image.
+    /// Fails if there is no such image.
     pub fn base_layer(&self, name: &str) -> Result<Vec<u8>> {
         let (_, layers) = self.parts_of(name)?;
         let digest = layers.first().and_then(|layer| layer["digest"].as_str());
@@ -194,7 +194,7 @@ impl Storage {
     /// Makes an image and tags it "latest".
     ///
     /// # Errors
-    /// The description makes no sense, or a file cannot be written.
+    /// Fails if the description is invalid or a file cannot be written.
     pub fn make(&self, image: &Image) -> Result<()> {
         let (text, parts) = if !image.index.is_empty() {
             self.index(image)?
@@ -228,7 +228,7 @@ impl Storage {
                 }
             }
             entries.push(entry);
-            // What it lists must be in its own repository too.
+            // The listed images must also be in the index's repository.
             self.copy(&listed.image, &image.name)?;
             parts.push(digest);
         }
@@ -279,7 +279,7 @@ impl Storage {
         if !(image.layers.is_empty() && image.files.is_empty())
             && let Some(fields) = config.as_object_mut()
         {
-            // It would have to name the new layers.
+            // The history would not match the added layers.
             fields.remove("history");
         }
         if !config["config"].is_object() {
@@ -317,7 +317,7 @@ impl Storage {
         Ok((serde_json::to_vec(&manifest)?, parts))
     }
 
-    /// Configuration and layers of an image that is there.
+    /// Returns the configuration and layers of a stored image.
     fn parts_of(&self, name: &str) -> Result<(Value, Vec<Value>)> {
         let (_, text) = self.tagged(name)?;
         let manifest: Value = serde_json::from_slice(&text)?;
@@ -331,7 +331,8 @@ impl Storage {
         ))
     }
 
-    /// Configuration and layers of what a builder makes, in a directory of its own that is removed.
+    /// Runs builder commands in a temporary directory; returns the image's configuration and
+    /// layers.
     fn build(&self, commands: &str, image: &Image) -> Result<(Value, Vec<Value>)> {
         let dir = tempfile::tempdir()?;
         let here = dir.path().display();
@@ -372,7 +373,7 @@ impl Storage {
         Ok((serde_json::from_slice(&saved.config)?, layers))
     }
 
-    /// Writes a layer; returns its blob and the digest of what is in it.
+    /// Writes a layer; returns its blob and its uncompressed digest.
     fn layer(
         &self,
         entries: &[Entry],
@@ -572,7 +573,7 @@ pub(super) fn pack<W: Write>(to: W, entries: &[Entry], number: usize) -> Result<
     Ok(archive.into_inner()?)
 }
 
-/// The same text without end.
+/// A reader that repeats a text forever.
 struct Repeated {
     text: Vec<u8>,
     at: usize,
@@ -587,7 +588,7 @@ impl Read for Repeated {
     }
 }
 
-/// Counts and hashes what goes through.
+/// A writer that counts and hashes the bytes written.
 struct Hashed<W> {
     inner: W,
     hash: Sha256,

@@ -1,4 +1,4 @@
-//! What a host of the lab holds in its kernel: two looks are the same when containers that came and went left nothing.
+//! Detects leaks by comparing snapshots of a lab host's kernel resources.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,14 +9,14 @@ use anyhow::{Result, ensure};
 use crate::cluster::Cluster;
 use crate::lab::{self, wait_until};
 
-/// Lines, each something that is there.
-pub type Held = BTreeSet<String>;
+/// Kernel resources, one line of text each.
+pub type Resources = BTreeSet<String>;
 
-/// Processes and cgroups go a moment after the container that they served.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Grace period for processes and cgroups, which disappear shortly after their container.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is asked inside of the host.
-const LOOK: &str = r"
+/// Script that lists a host's network resources and mounts.
+const LIST_RESOURCES: &str = r"
 ip -o link | sed -E 's/^[0-9]+: /link /; s/@.*//; s/: <.*//'
 ip -o -4 addr | awk '{print $1, $2, $4}' | sed -E 's/^[0-9]+: /address /'
 ip route | sed 's/^/route /; s/ linkdown *$//'
@@ -26,16 +26,16 @@ ls /run/swarm/netns 2>/dev/null | sed 's/^/namespace /'
 nft -s list ruleset | sed 's/^/nft /'
 ";
 
-/// Looks at everything.
+/// Lists a host's network resources, mounts, processes and cgroups.
 ///
 /// # Errors
-/// The host is gone.
-pub fn look(cluster: &Cluster, host: &str) -> Result<Held> {
-    let output = cluster.run(host, &["sh", "-c", LOOK])?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(said.trim().is_empty(), "looking at {host}: {said}");
+/// Fails if the host is gone.
+pub fn snapshot(cluster: &Cluster, host: &str) -> Result<Resources> {
+    let output = cluster.run(host, &["sh", "-c", LIST_RESOURCES])?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(stderr.trim().is_empty(), "looking at {host}: {stderr}");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let mut held: Held = text
+    let mut resources: Resources = text
         .lines()
         .map(|line| line.trim_end().to_owned())
         .collect();
@@ -50,7 +50,7 @@ pub fn look(cluster: &Cluster, host: &str) -> Result<Held> {
                 .any(|line| line.contains(&format!("{group}/")));
         if here {
             let pid = path.file_name().unwrap_or_default().to_string_lossy();
-            held.insert(format!("process {pid} {}", read("comm").trim_end()));
+            resources.insert(format!("process {pid} {}", read("comm").trim_end()));
         }
     }
     let groups = std::process::Command::new("find")
@@ -63,18 +63,18 @@ pub fn look(cluster: &Cluster, host: &str) -> Result<Held> {
         ])
         .output()?;
     let groups = String::from_utf8_lossy(&groups.stdout).into_owned();
-    held.extend(groups.lines().map(|line| format!("cgroup {line}")));
-    Ok(held)
+    resources.extend(groups.lines().map(|line| format!("cgroup {line}")));
+    Ok(resources)
 }
 
-/// What is there now and was not `before`, once nothing of it goes away by itself any more.
+/// Returns the resources that are not in `before` and still exist after the grace period.
 ///
 /// # Errors
-/// The host is gone.
-pub fn left(cluster: &Cluster, host: &str, before: &Held) -> Result<Vec<String>> {
+/// Fails if the host is gone.
+pub fn leaked(cluster: &Cluster, host: &str, before: &Resources) -> Result<Vec<String>> {
     let mut more = Vec::new();
-    let gone = wait_until(PATIENCE, "nothing is left", || {
-        more = look(cluster, host)?.difference(before).cloned().collect();
+    let gone = wait_until(WAIT_TIMEOUT, "nothing is left", || {
+        more = snapshot(cluster, host)?.difference(before).cloned().collect();
         Ok(more.is_empty().then_some(()))
     });
     match gone {

@@ -63,7 +63,7 @@ struct Image {
 /// Writes each sample into `dir` as `NAME.tar`. `busybox` is a layer that has a shell.
 ///
 /// # Errors
-/// A description is wrong, or a file cannot be written.
+/// Fails if a description is wrong, or a file cannot be written.
 pub fn write(dir: &Path, busybox: &[u8]) -> Result<()> {
     let samples: BTreeMap<String, Sample> =
         toml::from_str(include_str!("../../cases/archives/samples.toml"))?;

@@ -1,4 +1,4 @@
-//! The processes of a lab: those that hold its namespaces, and how all others are found by them.
+//! Starts the processes that hold a lab's namespaces, and finds all processes in those namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CString;
@@ -55,7 +55,7 @@ pub(super) fn hold(hostname: &str, binds: &[(PathBuf, PathBuf)]) -> Result<i32> 
             nix::unistd::sethostname(&name)?;
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-            // As systemd has it: containers may share mounts with their host.
+            // Match systemd's default, so that containers can share mounts with their host.
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SHARED, none)?;
             for (source, target) in &binds {
                 mount(
@@ -110,7 +110,7 @@ pub(super) fn reap_later(
     std::thread::spawn(move || child.wait())
 }
 
-/// Whether a process exists and is no zombie, none of its threads running any more.
+/// Whether a process exists and has at least one thread that has not exited.
 #[must_use]
 pub fn alive(pid: i32) -> bool {
     // The state of the process is that of its first thread; the others may still hold
@@ -129,7 +129,7 @@ fn namespace(pid: i32, kind: &str) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok()
 }
 
-/// Namespaces by name, each held open: the name of one that is gone is soon that of somebody else's.
+/// Namespaces by name. Each is held open, because the kernel reuses the names of freed namespaces.
 pub(super) type Namespaces = BTreeMap<PathBuf, File>;
 
 /// The namespaces of the lab that are held.
@@ -143,7 +143,7 @@ pub(super) fn namespaces_of(holders: &[i32]) -> Result<Namespaces> {
                 namespaces.insert(name, file);
             }
         }
-        // Sandboxes: containers whose shim is gone are found by them.
+        // Include the sandboxes, to find containers whose shim has exited.
         if let Ok(entries) = fs::read_dir(format!("/proc/{holder}/root/run/swarm/netns")) {
             for entry in entries.flatten() {
                 if let Ok(file) = File::open(entry.path())

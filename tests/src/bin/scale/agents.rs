@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use swarm_agent::assignments::held::AssignmentSet;
+use swarm_agent::assignments::state::AssignmentSet;
 use swarm_agent::session::Connector;
 use swarm_agent::simulated::{Observer, SimulatedAgent};
 use swarm_identity::{Identity, JoinToken, fetch_root, request_certificate};
@@ -19,25 +19,25 @@ use crate::managers::{MANAGERS, addr};
 
 /// Agents that join at the same time.
 const JOIN_TOGETHER: usize = 64;
-/// An agent tries again as often.
+/// Maximum number of join retries per agent.
 const JOIN_TRIES: usize = 5;
 
-/// What the agents see, put together.
+/// Observations aggregated over all agents.
 #[derive(Default)]
-pub struct Board {
+pub struct AgentStats {
     pub registered: AtomicUsize,
     pub lost: AtomicUsize,
-    /// Why the last one was.
+    /// Reason for the most recent session loss.
     pub last_loss: Mutex<String>,
     pub assigned: AtomicU64,
-    /// When a task of a service with this name was assigned.
+    /// Time of the latest task assignment, by service name.
     pub at: Mutex<HashMap<String, Instant>>,
     pub watch_names: std::sync::atomic::AtomicBool,
     pub probe: Mutex<Option<Probe>>,
     pub probing: std::sync::atomic::AtomicBool,
 }
 
-/// A change of one endpoint that is waited for on all agents.
+/// Tracks the propagation of one endpoint change to all agents.
 pub struct Probe {
     pub task: String,
     pub ready: bool,
@@ -45,7 +45,7 @@ pub struct Probe {
     pub seen: Vec<Duration>,
 }
 
-impl Observer for Board {
+impl Observer for AgentStats {
     fn assigned(&self, task: &Task) {
         self.assigned.fetch_add(1, Ordering::Relaxed);
         if self.watch_names.load(Ordering::Relaxed)
@@ -83,8 +83,8 @@ impl Observer for Board {
     }
 }
 
-/// Has `count` agents join: a key, a certificate and a session each.
-pub async fn join(count: usize, token: &str, board: &Arc<Board>) -> Result<Vec<SimulatedAgent>> {
+/// Joins `count` agents, each with its own key, certificate and session.
+pub async fn join(count: usize, token: &str, stats: &Arc<AgentStats>) -> Result<Vec<SimulatedAgent>> {
     let token: JoinToken = token.parse()?;
     let net = swarm_identity::Tcp::shared();
     let root = fetch_root(&net, &addr(1), &token).await?;
@@ -123,7 +123,7 @@ pub async fn join(count: usize, token: &str, board: &Arc<Board>) -> Result<Vec<S
                 remotes,
                 connector,
                 description,
-                board.clone(),
+                stats.clone(),
             ))
         })
         .buffer_unordered(JOIN_TOGETHER)

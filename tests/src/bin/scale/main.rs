@@ -1,11 +1,9 @@
-//! How large a cluster three managers carry: simulated agents, no containers.
+//! Scale benchmark: three managers with simulated agents and no containers.
 //!
-//! The managers are three real `swarmd` processes with real disks, in a network
-//! namespace of their own; the agents are in this process. An agent's session,
-//! certificate, connection and reports are the real ones; its node is not there
-//! (`swarm_agent::simulated`), and it reports RUNNING once for each task. Everything
-//! shares this machine's cores. With `--check` the time does not matter: it fails
-//! when a task, acknowledgement or session is missing.
+//! The managers are real `swarmd` processes with real disks, in a private network namespace. The
+//! agents (`swarm_agent::simulated`) run in this process: their sessions, certificates and reports
+//! are real, but they report each task RUNNING without starting it. Everything shares this
+//! machine's cores. The run fails if a task, acknowledgement or session is missing.
 
 mod agents;
 mod managers;
@@ -29,13 +27,13 @@ use swarm_proto::v1::{
 };
 use tonic::transport::Channel;
 
-use crate::agents::{Board, Probe};
+use crate::agents::{AgentStats, Probe};
 use crate::managers::{MANAGERS, Managers};
 
 /// No message to an agent may be larger.
 const MESSAGE_LIMIT: usize = 1 << 20;
 
-/// Simulated agents, no containers: what three managers carry on this machine
+/// Measure how three managers scale on this machine, with simulated agents and no containers
 #[derive(Parser)]
 struct Args {
     /// Simulated agents
@@ -53,19 +51,19 @@ struct Args {
     /// Changes of an endpoint on a network that is on every agent
     #[arg(long, default_value_t = 20)]
     changes: usize,
-    /// Minutes in which nothing happens and no session may be lost
+    /// Minutes to stay idle, during which no session may be lost
     #[arg(long, default_value_t = 0)]
     minutes: u64,
     /// Kill and start a manager, then all of them
     #[arg(long)]
     restart: bool,
-    /// No step may take longer, in seconds
+    /// Timeout of each step in seconds
     #[arg(long, default_value_t = 900)]
     patience: u64,
-    /// Where the managers' disks are
+    /// Directory for the managers' state
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// Write the figures to this file
+    /// Write the results to this file
     #[arg(long)]
     json: Option<PathBuf>,
     /// Keep the managers' directories
@@ -73,10 +71,10 @@ struct Args {
     keep: bool,
 }
 
-/// Tasks that are added at a time to the network that comes to be on every agent. All at once would be
-/// a million rows for a thousand agents, which a machine each has time for, and this one has not.
+/// Minimum number of tasks added per step to the network that spans all agents. Adding all at once
+/// would send a million rows to a thousand agents, too many for a single machine.
 const STEP: usize = 100;
-/// And into how many steps that is cut at most: each goes to all agents.
+/// Maximum number of steps, since each step is sent to all agents.
 const STEPS_MAX: usize = 10;
 
 /// Nice value of the agents; the managers have 0, and -10 for the raft group.
@@ -84,30 +82,30 @@ const AGENTS_NICE: i32 = -5;
 
 fn main() -> Result<()> {
     let args = Args::parse();
-    managers::own_network()?;
+    managers::enter_private_network()?;
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
-        .on_thread_start(agents_first)
+        .on_thread_start(raise_agent_priority)
         .enable_all()
         .build()?
         .block_on(run(args))
 }
 
-/// The agents of a cluster have a machine each. Here all of them are one process among three busy ones: with no
-/// more than its share of the processor it would be silent for seconds, which is what no session survives.
-fn agents_first() {
+/// Raises the priority of the calling thread. All agents share one process, which competes with
+/// three busy managers; at normal priority it would stall for seconds and lose its sessions.
+fn raise_agent_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, AGENTS_NICE) {
-        eprintln!("the agents have no more of the processor than each manager: {error}");
+        eprintln!("cannot raise the agents' priority: {error}");
     }
 }
 
-/// Figures, in the order of measuring.
+/// Results, in the order of measurement.
 #[derive(Default)]
-struct Figures {
+struct Results {
     values: Vec<(String, f64)>,
 }
 
-impl Figures {
+impl Results {
     fn add(&mut self, name: impl Into<String>, value: f64) {
         let name = name.into();
         println!("{name:72} {value:>14.3}   (load {})", load());
@@ -124,8 +122,8 @@ struct Scale {
     args: Args,
     managers: Managers,
     agents: Vec<SimulatedAgent>,
-    board: Arc<Board>,
-    figures: Figures,
+    stats: Arc<AgentStats>,
+    results: Results,
 }
 
 async fn run(args: Args) -> Result<()> {
@@ -142,19 +140,19 @@ async fn run(args: Args) -> Result<()> {
         args,
         managers,
         agents: Vec::new(),
-        board: Arc::default(),
-        figures: Figures::default(),
+        stats: Arc::default(),
+        results: Results::default(),
     };
     let result = scale.measure().await;
     let Scale {
         args,
         managers,
         agents,
-        figures,
-        board,
+        results,
+        stats,
     } = scale;
     if let Some(path) = &args.json {
-        let values: BTreeMap<_, _> = figures.values.into_iter().collect();
+        let values: BTreeMap<_, _> = results.values.into_iter().collect();
         std::fs::write(path, serde_json::to_vec_pretty(&values)?)?;
     }
     if args.keep || result.is_err() {
@@ -169,8 +167,8 @@ async fn run(args: Args) -> Result<()> {
                 eprintln!("m{number}: {line}");
             }
         }
-        if !board.last_loss.lock().is_empty() {
-            eprintln!("the last session was lost: {}", board.last_loss.lock());
+        if !stats.last_loss.lock().is_empty() {
+            eprintln!("the last session was lost: {}", stats.last_loss.lock());
         }
     }
     drop(agents);
@@ -195,10 +193,10 @@ impl Scale {
             self.steady().await?;
         }
         let largest = LARGEST_MESSAGE.load(Ordering::Relaxed);
-        self.figures
+        self.results
             .add("largest message to an agent, KiB", largest as f64 / 1024.0);
-        let lost = self.board.lost.load(Ordering::Relaxed);
-        self.figures.add("sessions lost", lost as f64);
+        let lost = self.stats.lost.load(Ordering::Relaxed);
+        self.results.add("sessions lost", lost as f64);
         if self.args.restart {
             self.restart().await?;
         }
@@ -207,7 +205,7 @@ impl Scale {
         Ok(())
     }
 
-    /// Returns once the fact holds.
+    /// Waits until `fact` returns true.
     async fn until(&self, what: &str, fact: impl Fn() -> bool) -> Result<()> {
         let begin = Instant::now();
         while !fact() {
@@ -215,9 +213,9 @@ impl Scale {
                 begin.elapsed() < Duration::from_secs(self.args.patience),
                 "not within {} s: {what}; {} assigned, {} not acknowledged, {} sessions",
                 self.args.patience,
-                self.board.assigned.load(Ordering::Relaxed),
+                self.stats.assigned.load(Ordering::Relaxed),
                 self.unacknowledged(),
-                self.board.registered.load(Ordering::Relaxed),
+                self.stats.registered.load(Ordering::Relaxed),
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -233,10 +231,10 @@ impl Scale {
         let before = self.pss()?;
         let begin = Instant::now();
         let token = self.managers.tokens().await?.worker;
-        self.agents = agents::join(count, &token, &self.board).await?;
+        self.agents = agents::join(count, &token, &self.stats).await?;
         let issued = begin.elapsed();
         self.until("all have a session", || {
-            self.board.registered.load(Ordering::Relaxed) >= count
+            self.stats.registered.load(Ordering::Relaxed) >= count
         })
         .await?;
         let joined = begin.elapsed();
@@ -246,23 +244,23 @@ impl Scale {
                 "not all nodes are READY"
             );
         }
-        self.figures
+        self.results
             .add("join: all certificates issued, s", issued.as_secs_f64());
-        self.figures
+        self.results
             .add("join: all have a session, s", joined.as_secs_f64());
-        self.figures
+        self.results
             .add("join: all READY, s", begin.elapsed().as_secs_f64());
         // Handshakes leave memory that is given back a little later.
         tokio::time::sleep(Duration::from_secs(3)).await;
         let grown = self.pss()? - before;
-        self.figures.add(
+        self.results.add(
             "memory per agent in the manager that holds its session, KiB",
             grown / count as f64,
         );
         Ok(())
     }
 
-    /// How many agents the cluster calls READY.
+    /// Counts the agents whose node is READY.
     async fn ready(&self) -> Result<usize> {
         let mut ready = 0;
         let mut request = ListNodesRequest {
@@ -289,7 +287,7 @@ impl Scale {
         Ok(ready)
     }
 
-    /// KiB of all managers together, shared pages divided.
+    /// Returns the total proportional set size of the managers, in KiB.
     fn pss(&self) -> Result<f64> {
         let mut sum = 0.0;
         for pid in self.managers.pids() {
@@ -325,7 +323,7 @@ impl Scale {
 
     async fn run_tasks(&mut self) -> Result<()> {
         let (tasks, replicas) = (self.args.tasks, self.args.replicas);
-        let already = self.board.assigned.load(Ordering::Relaxed);
+        let already = self.stats.assigned.load(Ordering::Relaxed);
         let cpu = self.cpu()?;
         let begin = Instant::now();
         let sizes = (0..tasks.div_ceil(replicas)).map(|at| replicas.min(tasks - at * replicas));
@@ -343,7 +341,7 @@ impl Scale {
             .await?;
         let called = begin.elapsed();
         self.until("all tasks are assigned", || {
-            self.board.assigned.load(Ordering::Relaxed) - already >= tasks
+            self.stats.assigned.load(Ordering::Relaxed) - already >= tasks
         })
         .await?;
         let assigned = begin.elapsed();
@@ -352,23 +350,23 @@ impl Scale {
         let acknowledged = begin.elapsed();
         let after = self.cpu()?;
         let each = |seconds: f64| seconds * 1e6 / tasks as f64;
-        self.figures
+        self.results
             .add("tasks: services created, s", called.as_secs_f64());
-        self.figures
+        self.results
             .add("tasks: all at their agents, s", assigned.as_secs_f64());
-        self.figures.add(
+        self.results.add(
             "tasks: all RUNNING and acknowledged, s",
             acknowledged.as_secs_f64(),
         );
-        self.figures.add(
+        self.results.add(
             "tasks/s, created to acknowledged",
             tasks as f64 / acknowledged.as_secs_f64(),
         );
-        self.figures.add(
+        self.results.add(
             "processor time of the three managers per task, us",
             each(after.0 - cpu.0),
         );
-        self.figures.add(
+        self.results.add(
             "processor time of the agents per task, us",
             each(after.1 - cpu.1),
         );
@@ -377,7 +375,7 @@ impl Scale {
 
     async fn creations(&mut self) -> Result<()> {
         let count = self.args.creations;
-        self.board.watch_names.store(true, Ordering::Relaxed);
+        self.stats.watch_names.store(true, Ordering::Relaxed);
         let control = self.managers.control(1);
         let mut tick = tokio::time::interval(Duration::from_millis(10));
         let mut calls = Vec::with_capacity(count);
@@ -396,12 +394,12 @@ impl Scale {
             begun.push(call.await??);
         }
         self.until("all of them are assigned", || {
-            let at = self.board.at.lock();
+            let at = self.stats.at.lock();
             begun.iter().all(|(name, _)| at.contains_key(name))
         })
         .await?;
-        self.board.watch_names.store(false, Ordering::Relaxed);
-        let at = std::mem::take(&mut *self.board.at.lock());
+        self.stats.watch_names.store(false, Ordering::Relaxed);
+        let at = std::mem::take(&mut *self.stats.at.lock());
         let mut times: Vec<f64> = begun
             .iter()
             .map(|(name, begin)| at[name].saturating_duration_since(*begin).as_secs_f64() * 1e3)
@@ -418,9 +416,9 @@ impl Scale {
         times.sort_by(f64::total_cmp);
         let at = |part: f64| times[((times.len() - 1) as f64 * part).round() as usize];
         let (p50, p99, max) = (at(0.5), at(0.99), at(1.0));
-        self.figures.add(format!("{name}: p50"), p50);
-        self.figures.add(format!("{name}: p99"), p99);
-        self.figures.add(format!("{name}: max"), max);
+        self.results.add(format!("{name}: p50"), p50);
+        self.results.add(format!("{name}: p99"), p99);
+        self.results.add(format!("{name}: max"), max);
     }
 
     async fn changes(&mut self) -> Result<()> {
@@ -436,7 +434,7 @@ impl Scale {
             .await?
             .into_inner();
         let begin = Instant::now();
-        let already = self.board.assigned.load(Ordering::Relaxed);
+        let already = self.stats.assigned.load(Ordering::Relaxed);
         let before: std::collections::HashSet<_> = self.agents[0].tasks().into_iter().collect();
         let count = self.agents.len();
         let mut request = service("everywhere".into(), 0, Some(network.id));
@@ -461,13 +459,13 @@ impl Scale {
             };
             made = Some(control.update_service(update).await?.into_inner());
             self.until("a task on every agent", || {
-                self.board.assigned.load(Ordering::Relaxed) - already >= replicas
+                self.stats.assigned.load(Ordering::Relaxed) - already >= replicas
             })
             .await?;
             self.until("all tasks are acknowledged", || self.unacknowledged() == 0)
                 .await?;
         }
-        self.figures.add(
+        self.results.add(
             "network on every agent, step by step: all RUNNING, s",
             begin.elapsed().as_secs_f64(),
         );
@@ -480,16 +478,16 @@ impl Scale {
         let mut times = Vec::new();
         for round in 0..self.args.changes {
             let ready = round % 2 == 0;
-            *self.board.probe.lock() = Some(Probe {
+            *self.stats.probe.lock() = Some(Probe {
                 task: task.to_string(),
                 ready,
                 begun: Instant::now(),
                 seen: Vec::with_capacity(count),
             });
-            self.board.probing.store(true, Ordering::Relaxed);
+            self.stats.probing.store(true, Ordering::Relaxed);
             self.agents[0].report_health(&task, ready);
             self.until("the change of an endpoint is on all agents", || {
-                self.board
+                self.stats
                     .probe
                     .lock()
                     .as_ref()
@@ -497,7 +495,7 @@ impl Scale {
             })
             .await?;
             let seen = self
-                .board
+                .stats
                 .probe
                 .lock()
                 .take()
@@ -505,13 +503,13 @@ impl Scale {
                 .unwrap_or_default();
             times.extend(seen.iter().map(|late| late.as_secs_f64() * 1e3));
         }
-        self.board.probing.store(false, Ordering::Relaxed);
+        self.stats.probing.store(false, Ordering::Relaxed);
         self.percentiles("endpoint change -> applied on an agent, ms", &mut times);
         Ok(())
     }
 
-    /// Returns when every agent has what the start of the tasks has left on its way: a task is no longer healthy,
-    /// and the state that says so is at all of them.
+    /// Waits until all agents have received the updates from the task starts. As a barrier, marks
+    /// `task` unhealthy and waits until every agent has reached that revision.
     async fn arrived(&self, control: &mut ControlClient<Channel>, task: &TaskId) -> Result<()> {
         self.agents[0].report_health(task, false);
         let begin = Instant::now();
@@ -530,7 +528,7 @@ impl Scale {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
-        self.until("what is on its way has arrived at all agents", || {
+        self.until("all agents have received the pending updates", || {
             let behind = |agent: &SimulatedAgent| agent.revision() < revision.index;
             !self.agents.iter().any(behind)
         })
@@ -538,7 +536,7 @@ impl Scale {
     }
 
     async fn steady(&mut self) -> Result<()> {
-        let lost = self.board.lost.load(Ordering::Relaxed);
+        let lost = self.stats.lost.load(Ordering::Relaxed);
         let cpu = self.cpu()?;
         let begin = Instant::now();
         let until = Duration::from_secs(self.args.minutes * 60);
@@ -549,17 +547,17 @@ impl Scale {
         }
         let after = self.cpu()?;
         let seconds = begin.elapsed().as_secs_f64();
-        let lost = self.board.lost.load(Ordering::Relaxed) - lost;
-        self.figures.add(
+        let lost = self.stats.lost.load(Ordering::Relaxed) - lost;
+        self.results.add(
             format!("{} min steady: sessions lost", self.args.minutes),
             lost as f64,
         );
-        self.figures.add("steady: least nodes READY", least as f64);
-        self.figures.add(
+        self.results.add("steady: least nodes READY", least as f64);
+        self.results.add(
             "steady: cores used by the managers",
             (after.0 - cpu.0) / seconds,
         );
-        self.figures.add(
+        self.results.add(
             "steady: cores used by the agents",
             (after.1 - cpu.1) / seconds,
         );
@@ -572,7 +570,7 @@ impl Scale {
         let begin = Instant::now();
         self.managers.start(MANAGERS)?;
         self.managers.serving(MANAGERS).await?;
-        self.figures.add(
+        self.results.add(
             "a manager killed: started -> serving, s",
             begin.elapsed().as_secs_f64(),
         );
@@ -587,7 +585,7 @@ impl Scale {
         for number in 1..=MANAGERS {
             self.managers.serving(number).await?;
         }
-        self.figures.add(
+        self.results.add(
             "all managers killed: started -> all serving, s",
             begin.elapsed().as_secs_f64(),
         );
@@ -598,7 +596,7 @@ impl Scale {
         if let Err(error) = created {
             bail!("no write after the restart: {error}");
         }
-        self.figures.add(
+        self.results.add(
             "all managers killed: started -> a write, s",
             begin.elapsed().as_secs_f64(),
         );

@@ -1,4 +1,4 @@
-//! Three real managers: processes of their own, disks of their own, addresses of their own.
+//! Three real managers, each with its own process, state directory and address.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,20 +16,20 @@ use swarm_proto::v1::{
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// How many.
+/// Number of managers.
 pub const MANAGERS: usize = 3;
-/// No step of forming a cluster takes longer.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for each step of forming the cluster.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Network and mount namespaces of this process and its children alone, with the managers' addresses.
-/// Call it before any thread is started.
-pub fn own_network() -> Result<()> {
+/// Moves this process into new network and mount namespaces and adds the managers' addresses. Must
+/// be called before any thread is started.
+pub fn enter_private_network() -> Result<()> {
     use nix::mount::{MsFlags, mount};
     use nix::sched::CloneFlags;
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     nix::sched::unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
         .context("making a network namespace: this needs root")?;
-    // What the managers mount goes with them.
+    // Keep the managers' mounts from propagating to the host.
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     let mut script =
@@ -37,7 +37,7 @@ pub fn own_network() -> Result<()> {
     for number in 1..=MANAGERS {
         script += &format!(" && ip addr add {}/24 dev mgr", host(number));
     }
-    // Each agent has a connection, at either end a file and a port.
+    // Each agent's connection needs a local port, and a file descriptor at both ends.
     script += " && sysctl -qw net.ipv4.ip_local_port_range='1024 65000'";
     let made = Command::new("sh").args(["-c", &script]).status()?;
     ensure!(made.success(), "{script}: {made}");
@@ -179,7 +179,7 @@ impl Managers {
             let mut client = NodeLocalClient::new(self.channel(number));
             match client.info(InfoRequest {}).await {
                 Ok(_) => return Ok(client),
-                Err(error) if begin.elapsed() > PATIENCE => {
+                Err(error) if begin.elapsed() > WAIT_TIMEOUT => {
                     bail!("manager {number} does not answer: {error}")
                 }
                 Err(_) => self.still_runs(number).await?,
@@ -191,7 +191,7 @@ impl Managers {
     pub async fn serving(&mut self, number: usize) -> Result<()> {
         let begin = Instant::now();
         loop {
-            // None has the name: the answer is short, but true of the newest state.
+            // No node has this name, so the response is small, but the read is still linearizable.
             let filters = swarm_proto::v1::Filters {
                 names: vec!["nobody".to_owned()],
                 ..Default::default()
@@ -202,7 +202,7 @@ impl Managers {
             };
             match self.control(number).list_nodes(request).await {
                 Ok(_) => return Ok(()),
-                Err(error) if begin.elapsed() > PATIENCE => {
+                Err(error) if begin.elapsed() > WAIT_TIMEOUT => {
                     bail!("manager {number} does not serve: {error}")
                 }
                 Err(_) => self.still_runs(number).await?,

@@ -1,8 +1,7 @@
-//! False alarms: a cluster that is busy, not broken, and nobody may be taken for dead.
+//! Failure detection test: busy nodes must not be marked Down, and unreachable nodes must be.
 //!
-//! Keeps every core busy with loops of ordinary priority, stalls disks, and lets nodes
-//! fall silent for real. What the managers conclude is read from a watch of the
-//! nodes, and who led when from the managers' logs, so nothing between two looks is missed.
+//! Saturates all cores at normal priority, slows disks, and pauses or partitions a node. Node
+//! states come from a watch and elections from the managers' logs, so no transition is missed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,25 +19,25 @@ use swarm_proto::v1::{
     ListNodesRequest, NodeState, NodeStatus, ObjectKind, WatchAction, WatchRequest, object,
 };
 
-use super::history::Who;
-use super::nemesis::leader;
-use super::workload::{Client, Shared, connect};
-use crate::cluster::{PATIENCE, busybox};
+use crate::linearizability::history::ClientId;
+use crate::linearizability::nemesis::leader;
+use crate::linearizability::workload::{Client, Shared, connect};
+use crate::cluster::{WAIT_TIMEOUT, busybox};
 use crate::lab::{Lab, host_dir, wait_until};
 
 /// Clients that write while disks stall.
 const CLIENTS: u16 = 6;
-/// A silent node is to be seen within this.
-pub const SILENCE_SEEN: Duration = Duration::from_secs(5);
+/// Deadline for marking an unreachable node Down.
+pub const DETECTION_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long each part is.
+/// Durations of the test phases.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// With all cores busy.
+    /// Duration of the phase with all cores busy.
     pub busy: Duration,
-    /// With a stalling disk, once a follower's and once the leader's.
+    /// Duration of each slow-disk phase: first on a follower, then on the leader.
     pub stalled: Duration,
-    /// What each sync takes longer meanwhile.
+    /// Delay added to each sync in those phases.
     pub stall: Duration,
 }
 
@@ -52,22 +51,22 @@ impl Default for Options {
     }
 }
 
-/// What was seen.
+/// Observations from one run.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Load averages of the machine, with what was under way.
+    /// Load averages of the machine, by phase.
     pub loads: Vec<(String, String)>,
-    /// Nodes that were marked Down while all were only busy.
+    /// Nodes marked Down during the busy phase.
     pub down: Vec<String>,
-    /// Changes of leadership while all were only busy.
+    /// Elections during the busy phase.
     pub elections: usize,
-    /// How long it took until a stopped, and a cut off, node was Down.
+    /// Time until a paused or partitioned node was marked Down.
     pub silences: Vec<(String, Duration)>,
     /// Elections while a follower's disk stalled.
     pub stalled_follower: usize,
     /// Elections while the leader's disk stalled.
     pub stalled_leader: usize,
-    /// Writes acknowledged meanwhile.
+    /// Operations completed with a slow disk on a follower and on the leader.
     pub writes: (u64, u64),
 }
 
@@ -95,19 +94,19 @@ impl fmt::Display for Report {
 }
 
 impl Report {
-    /// The report, if there was no false alarm and no silence was missed.
+    /// Returns the report if failure detection behaved correctly.
     ///
     /// # Errors
-    /// The first of what went wrong, with the report.
+    /// Fails on the first violated expectation; the error includes the report.
     pub fn verdict(self) -> Result<Self> {
         ensure!(
             self.down.is_empty(),
-            "a busy node was taken for dead:\n{self}"
+            "a busy node was marked Down:\n{self}"
         );
         ensure!(self.elections == 0, "a busy leader was lost:\n{self}");
         ensure!(
-            self.silences.iter().all(|(_, time)| *time < SILENCE_SEEN),
-            "a silence was seen too late:\n{self}"
+            self.silences.iter().all(|(_, time)| *time < DETECTION_DEADLINE),
+            "an unreachable node was marked Down too late:\n{self}"
         );
         ensure!(
             self.stalled_follower == 0,
@@ -126,12 +125,12 @@ impl Report {
 }
 
 /// Loops that keep all cores busy until this is dropped.
-struct Burners(Vec<Child>);
+struct CpuLoad(Vec<Child>);
 
-impl Burners {
+impl CpuLoad {
     fn start() -> Result<Self> {
         let cores = std::thread::available_parallelism()?.get();
-        let mut burners = Self(Vec::new());
+        let mut cpu_load = Self(Vec::new());
         for _ in 0..cores {
             let mut command = Command::new("sh");
             command
@@ -140,18 +139,18 @@ impl Burners {
             // SAFETY: prctl is a system call with numbers only.
             unsafe {
                 command.pre_exec(|| {
-                    // They end with us, whatever happens to us.
+                    // Kill the loop if this process dies.
                     nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)
                         .map_err(Into::into)
                 });
             }
-            burners.0.push(command.spawn().context("starting a loop")?);
+            cpu_load.0.push(command.spawn().context("starting a loop")?);
         }
-        Ok(burners)
+        Ok(cpu_load)
     }
 }
 
-impl Drop for Burners {
+impl Drop for CpuLoad {
     fn drop(&mut self) {
         for child in &mut self.0 {
             // Errors mean that it has ended.
@@ -161,7 +160,7 @@ impl Drop for Burners {
     }
 }
 
-/// What a watch has said of the nodes' states, by hostname.
+/// Node states from a watch, by host name.
 #[derive(Default)]
 struct States {
     now: BTreeMap<String, NodeState>,
@@ -176,7 +175,7 @@ async fn watch_nodes(host: u16, states: Arc<Mutex<States>>) {
     loop {
         let followed = follow(host, &states, &mut names, &mut resume_from).await;
         tracing::debug!(?followed, "the watch of the nodes has ended");
-        // The pace of attempts at a manager that does not answer.
+        // Back off before reconnecting.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -223,7 +222,7 @@ async fn follow(
     Ok(())
 }
 
-/// Lines that the managers' logs have on leadership, counted from a moment on.
+/// The starting offset in each host's log, for counting elections.
 struct Logs(BTreeMap<String, usize>);
 
 impl Logs {
@@ -240,7 +239,7 @@ impl Logs {
         )
     }
 
-    /// Terms that somebody began to lead since then.
+    /// Counts the terms in which a leader was elected since the starting offsets.
     fn elections(&self) -> usize {
         let mut terms: Vec<String> = Vec::new();
         for (host, &from) in &self.0 {
@@ -274,7 +273,7 @@ fn load() -> String {
 /// Runs all parts against a cluster whose last host is a worker.
 ///
 /// # Errors
-/// A verb of the lab failed. What was seen is in the report, good or bad.
+/// Fails if a lab operation fails. False alarms are recorded in the report instead.
 pub fn run(lab: &mut Lab, options: &Options) -> Result<Report> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -285,7 +284,7 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Report> {
     let states = Arc::new(Mutex::new(States::default()));
     runtime.spawn(watch_nodes(1, states.clone()));
     let hosts = lab.hosts();
-    wait_until(PATIENCE, "the watch has said that all are Ready", || {
+    wait_until(WAIT_TIMEOUT, "the watch has said that all are Ready", || {
         let states = states.lock();
         let ready = states
             .now
@@ -295,11 +294,11 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Report> {
     })?;
     let mut report = Report::default();
     report.loads.push(("before".into(), load()));
-    let burners = Burners::start()?;
+    let cpu_load = CpuLoad::start()?;
 
     let logs = Logs::from_now(lab);
     let from = states.lock().changes.len();
-    // How long it is busy is what this part is about.
+    // This sleep is the busy phase itself.
     std::thread::sleep(options.busy);
     report.loads.push(("when busy".into(), load()));
     report.elections = logs.elections();
@@ -312,11 +311,11 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Report> {
     silences(lab, &states, &mut report)?;
     stalls(lab, &runtime, options, &mut report)?;
     report.loads.push(("at the end".into(), load()));
-    drop(burners);
+    drop(cpu_load);
     Ok(report)
 }
 
-/// The worker falls silent, once stopped and once cut off.
+/// Measures how quickly the worker is marked Down when paused and when partitioned.
 fn silences(lab: &Lab, states: &Mutex<States>, report: &mut Report) -> Result<()> {
     let victim = lab.hosts().pop().context("a lab has hosts")?;
     let others: Vec<String> = lab
@@ -334,7 +333,7 @@ fn silences(lab: &Lab, states: &Mutex<States>, report: &mut Report) -> Result<()
                 lab.cut(&victim, other)?;
             }
         }
-        let down = wait_until(PATIENCE, &format!("{victim} is Down after {how}"), || {
+        let down = wait_until(WAIT_TIMEOUT, &format!("{victim} is Down after {how}"), || {
             let states = states.lock();
             let found = states.changes[from..]
                 .iter()
@@ -349,7 +348,7 @@ fn silences(lab: &Lab, states: &Mutex<States>, report: &mut Report) -> Result<()
         } else {
             lab.heal()?;
         }
-        wait_until(PATIENCE, &format!("{victim} is Ready again"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{victim} is Ready again"), || {
             let ready = states.lock().now.get(&victim) == Some(&NodeState::Ready);
             Ok(ready.then_some(()))
         })?;
@@ -377,12 +376,12 @@ fn stalls(
         let shared = Shared::new(&[], busybox());
         let clients: Vec<_> = (0..CLIENTS)
             .map(|client| {
-                let who = Who {
+                let client_id = ClientId {
                     client,
                     host: 1 + client % 3,
                 };
                 let random = StdRng::seed_from_u64(u64::from(client));
-                runtime.spawn(Client::new(who).run(shared.clone(), random))
+                runtime.spawn(Client::new(client_id).run(shared.clone(), random))
             })
             .collect();
         let logs = Logs::from_now(lab);

@@ -1,7 +1,8 @@
-//! What is typed at a cluster, and what comes back: the same words for Docker Swarm and here.
+//! Runs CLI scripts against a Docker Swarm or `swarm` cluster and records the output.
 //!
-//! Talks are data (`tests/cases/talks`). Each line is an argument list of `docker` and of `swarm` alike; some are for
-//! whoever types: `await SERVICE N` until N tasks run and no update is under way, `await JOB completed` until all have ended.
+//! The scripts are in `tests/cases/talks`. Each line is an argument list for both `docker` and
+//! `swarm`, or a directive: `await SERVICE N` waits until N tasks run and no update is in progress,
+//! and `await JOB completed` waits until all tasks have completed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,56 +17,57 @@ use super::driver::Client;
 use super::facts::Facts;
 use crate::lab::{REGISTRY, wait_until};
 
-/// For a service to get where it should be.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout for an `await` directive.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Lines that are typed one after the other.
+/// A named sequence of commands.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Talk {
-    /// Its name, as a case's.
+pub struct Script {
+    /// Name, used like the name of a case.
     pub name: String,
-    /// In a shell's quotes; IMAGE stands for one that every node can pull, FILES for the directory of `files`.
+    /// Commands with shell quoting. `IMAGE` expands to an image that every node can pull, and
+    /// `FILES` to the directory that holds `files`.
     pub lines: Vec<String>,
-    /// Files that the lines name, by name.
+    /// Contents of the files that the commands use, by file name.
     #[serde(default)]
     pub files: BTreeMap<String, String>,
 }
 
-/// All talks of a directory, file by file.
+/// Reads all scripts in a directory, in file name order.
 ///
 /// # Errors
-/// A file cannot be read, or is not as described at [`Talk`].
-pub fn read(dir: &Path) -> Result<Vec<Talk>> {
+/// Fails if a file cannot be read or parsed.
+pub fn read(dir: &Path) -> Result<Vec<Script>> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct File {
-        talk: Vec<Talk>,
+        talk: Vec<Script>,
     }
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let paths: Result<BTreeSet<_>, _> = entries.map(|entry| Ok(entry?.path())).collect();
-    let mut talks = Vec::new();
+    let mut scripts = Vec::new();
     for path in paths.map_err(|error: std::io::Error| error)? {
         let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         let file: File = toml::from_str(&text).with_context(|| path.display().to_string())?;
-        talks.extend(file.talk);
+        scripts.extend(file.talk);
     }
-    Ok(talks)
+    Ok(scripts)
 }
 
-/// Types it, and returns each answer under its line. `names` are what the cluster calls its hosts.
+/// Runs a script and returns the outputs by line. `names` are the cluster's host names.
 ///
 /// # Errors
-/// The client cannot be started, or a service does not get where it should be.
-pub fn run(talk: &Talk, client: &Client, names: &[String]) -> Result<Facts> {
+/// Fails if the client cannot be started or an `await` times out.
+pub fn run(script: &Script, client: &Client, names: &[String]) -> Result<Facts> {
     let mut facts = Facts::new();
     let dir = tempfile::tempdir()?;
     let files = dir.path().to_string_lossy();
     let image = format!("{REGISTRY}/busybox");
-    for (name, text) in &talk.files {
+    for (name, text) in &script.files {
         std::fs::write(dir.path().join(name), text.replace("IMAGE", &image))?;
     }
-    for (number, line) in talk.lines.iter().enumerate() {
+    for (number, line) in script.lines.iter().enumerate() {
         let words = shlex::split(&line.replace("IMAGE", &image).replace("FILES", &files))
             .with_context(|| format!("an open quote: {line}"))?;
         if let [verb, service, count] = words.as_slice()
@@ -74,7 +76,7 @@ pub fn run(talk: &Talk, client: &Client, names: &[String]) -> Result<Facts> {
             settle(client, service, count).with_context(|| line.clone())?;
             continue;
         }
-        let output = type_in(client()?, &words)?;
+        let output = execute(client()?, &words)?;
         let key = format!("{:02} {line}", number + 1);
         let text = |bytes: &[u8]| {
             comparable(
@@ -92,21 +94,21 @@ pub fn run(talk: &Talk, client: &Client, names: &[String]) -> Result<Facts> {
     Ok(facts)
 }
 
-fn type_in(mut client: Command, words: &[String]) -> Result<std::process::Output> {
+fn execute(mut client: Command, words: &[String]) -> Result<std::process::Output> {
     Ok(client.args(words).stdin(Stdio::null()).output()?)
 }
 
 fn settle(client: &Client, service: &str, count: &str) -> Result<()> {
-    let ask = |words: &[&str]| -> Result<String> {
+    let query = |words: &[&str]| -> Result<String> {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        let output = type_in(client()?, &words)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{said}");
+        let output = execute(client()?, &words)?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{stderr}");
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    wait_until(PATIENCE, "the service is as it should be", || {
+    wait_until(WAIT_TIMEOUT, "the service is as it should be", || {
         let filter = format!("name={service}");
-        let replicas = ask(&[
+        let replicas = query(&[
             "service",
             "ls",
             "--filter",
@@ -115,7 +117,7 @@ fn settle(client: &Client, service: &str, count: &str) -> Result<()> {
             "{{.Replicas}}",
         ])?;
         let state = "{{if .UpdateStatus}}{{.UpdateStatus.State}}{{end}}";
-        let update = ask(&["service", "inspect", "--format", state, service])?;
+        let update = query(&["service", "inspect", "--format", state, service])?;
         let there = match count {
             // "0/2 (3/3 completed)"
             "completed" => (replicas.split_once('('))
@@ -128,7 +130,7 @@ fn settle(client: &Client, service: &str, count: &str) -> Result<()> {
     })
 }
 
-/// Without what is different each time: IDs, times, and what hosts are called; in one line.
+/// Masks IDs, times and host names, and joins the text into one line.
 fn comparable(text: &str, names: &[String]) -> Result<String> {
     let mut text = text.to_owned();
     for (number, name) in names.iter().enumerate() {
@@ -145,7 +147,7 @@ fn comparable(text: &str, names: &[String]) -> Result<String> {
         ),
         (r"\d{4}-\d\d-\d\d[T ][0-9:.]+( \+0000 UTC|Z)", "(time)"),
         (r" {2,}", "  "),
-        // How the client's library speaks.
+        // Prefix added by the client's gRPC library.
         (r"rpc error: code = \w+ desc = ", ""),
         (r"\s+\n", "\n"),
     ] {

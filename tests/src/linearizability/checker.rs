@@ -1,11 +1,10 @@
-//! Whether a history of concurrent operations on one object could have happened one at a time.
+//! Linearizability checker for a history of concurrent operations on one object.
 //!
-//! The search of Wing and Gong, with Lowe's memory of configurations that were seen
-//! before: an operation takes effect at one moment between its call and its return,
-//! so among the operations that were called before the first return one must come
-//! next. The search takes one that the model allows, goes on, and comes back when a
-//! return is reached whose operation has not been taken. Pure; histories of different
-//! objects are checked each by itself, because linearizability is local.
+//! Implements Wing and Gong's search with Lowe's cache of visited configurations. An operation
+//! takes effect between its call and its return, so the next operation must be one that was called
+//! before the earliest pending return. The search picks a candidate that the model allows, and
+//! backtracks on reaching the return of an operation that it has not picked. Performs no I/O.
+//! Objects are checked separately, because linearizability is a local property.
 //!
 //! Operations whose outcome is not known may take effect at any time after their call,
 //! or never. Trying them everywhere would double the search with each of them, so they
@@ -18,32 +17,32 @@
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What an object is meant to do.
+/// The sequential specification of an object.
 pub trait Model {
     /// The object's state.
     type State: Clone + Eq + Hash;
     /// An operation with its outcome.
     type Op;
 
-    /// How many operations without outcome it takes, at most, to get from one state to
-    /// any other that they can lead to.
+    /// Maximum number of unknown-outcome operations needed to get from one state to any other state
+    /// that such operations can reach.
     const CHAIN: usize;
 
-    /// Before the first operation.
+    /// Returns the initial state.
     fn start(&self) -> Self::State;
 
     /// The state after `op`, or `None` if its outcome is impossible in `state`.
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 }
 
-/// One operation and when it was under way, by a clock that all clients share.
+/// An operation with its call and return times, on a clock shared by all clients.
 #[derive(Clone, Debug)]
 pub struct Call<Op> {
-    /// Before it was sent.
+    /// Time just before the request was sent.
     pub call: u64,
-    /// After it was answered; `None` if the outcome is not known.
+    /// Time just after the response arrived; `None` if the outcome is not known.
     pub ret: Option<u64>,
-    /// What was done, and what was answered.
+    /// The request and its response.
     pub op: Op,
 }
 
@@ -52,13 +51,13 @@ pub struct Call<Op> {
 pub enum Verdict {
     /// An order exists.
     Linearizable,
-    /// None does.
+    /// No valid order exists.
     Violation,
-    /// The search was given up after so many steps.
+    /// The search exceeded its step budget.
     GaveUp,
 }
 
-/// The end of the list, and its beginning.
+/// Sentinel for both ends of the linked list.
 const NIL: usize = usize::MAX;
 
 /// Calls and returns of the operations that are not taken yet, in order of time.
@@ -142,7 +141,7 @@ impl Timeline {
         self.relink(call);
     }
 
-    /// When the first return is.
+    /// Returns the time of the earliest pending return.
     fn horizon(&self) -> u64 {
         let mut at = self.first;
         while at != NIL && !self.entries[at].1 {
@@ -161,7 +160,7 @@ enum Cursor {
     Open(usize),
 }
 
-/// A choice that was made, and what to go back to.
+/// A backtracking point.
 struct Choice<S> {
     cursor: Cursor,
     state: S,
@@ -185,7 +184,7 @@ pub fn check<M: Model>(model: &M, calls: &[Call<M::Op>], budget: u64) -> Verdict
     let mut open_taken = vec![false; open.len()];
     let mut state = model.start();
     let mut chain: Option<Chain<M::State>> = None;
-    // Which operations are taken, as a sum: exact enough at 128 bits.
+    // XOR of the fingerprints of the operations taken; collisions are negligible at 128 bits.
     let mut taken = 0_u128;
     let mut seen: HashSet<(u128, M::State)> = HashSet::new();
     let mut stack: Vec<Choice<M::State>> = Vec::new();
@@ -251,7 +250,7 @@ pub fn check<M: Model>(model: &M, calls: &[Call<M::Op>], budget: u64) -> Verdict
                 cursor = Cursor::Known(timeline.first);
             }
             Cursor::Open(_) => {
-                // Somebody's return is reached: an earlier choice was wrong.
+                // Reached the return of an operation that was not taken: backtrack.
                 let Some(choice) = stack.pop() else {
                     return Verdict::Violation;
                 };
@@ -276,7 +275,7 @@ pub fn check<M: Model>(model: &M, calls: &[Call<M::Op>], budget: u64) -> Verdict
     Verdict::Linearizable
 }
 
-/// A number per operation, the sums of which tell sets of operations apart.
+/// Returns a 128-bit hash of an operation's index; the XOR of these identifies a set.
 fn fingerprint(index: usize) -> u128 {
     let half = |seed: u64| {
         // splitmix64
@@ -393,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_literature_needs_coming_back() {
+    fn concurrent_writes_require_backtracking() {
         // Three concurrent writes; the reads fix an order that is not that of the calls.
         let calls = [
             at(0, 10, Write(1)),
@@ -414,8 +413,8 @@ mod tests {
         assert_eq!(verdict(&calls), Violation);
     }
 
-    /// What really happens to a register under `clients` clients, each operation taking
-    /// effect somewhere between its call and its return.
+    /// Generates a valid register history for `clients` clients, in which each operation takes
+    /// effect between its call and its return.
     fn real(count: usize, clients: usize, seed: u64, unknown: u64) -> Vec<Call<Op>> {
         let mut random = seed;
         let mut next = |below: u64| {
@@ -429,7 +428,7 @@ mod tests {
         let mut calls = Vec::new();
         // Per client: what is under way, and whether it has taken effect.
         let mut running: Vec<Option<(u64, Op, bool)>> = vec![None; clients];
-        // To the end of what is under way.
+        // Continue until all operations in flight have finished.
         while calls.len() < count || running.iter().any(Option::is_some) {
             now += 1;
             let client = next(clients as u64) as usize;
@@ -474,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn what_really_happened_is_linearizable_and_a_changed_read_is_not() {
+    fn generated_histories_pass_until_a_read_is_altered() {
         for seed in 0..200 {
             let mut calls = real(60, 5, seed, 10);
             assert_eq!(verdict(&calls), Linearizable, "seed {seed}");

@@ -1,24 +1,23 @@
-//! Whether the history of one object is linearizable; if not, its smallest part that shows it.
+//! Sequential model of one object, and minimization of histories that violate it.
 //!
-//! The object is there or not, and holds a value that says which write it is from.
-//! Versions must rise along the order that is found. An update that is refused as
-//! out of sequence proves only that the object is there: the cluster itself changes
-//! objects too, which raises their version.
+//! An object is either absent or holds a value that identifies its last write. Versions must not
+//! decrease along the linearization. A version conflict proves only that the object exists, because
+//! the cluster also changes objects and so raises their version.
 
 use std::collections::HashMap;
 
-use super::history::{Answer, Ask, ObjectHistory, Record, Seen};
-use crate::linearize::{Call, Model, Verdict, check};
+use super::history::{Response, Request, ObjectHistory, Record, Observed};
+use super::checker::{Call, Model, Verdict, check};
 
-/// Steps after which the search is given up, per object.
+/// Maximum search steps per object.
 const BUDGET: u64 = 20_000_000;
-/// The same, for each attempt to leave something out.
+/// Maximum search steps per minimization attempt.
 const SMALL_BUDGET: u64 = 500_000;
 
-/// The object, and the newest version that was seen of anything under its name.
+/// Model state: the object, and the highest version observed under its name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Object {
-    /// Value and ID; an ID that nobody saw is `None`.
+    /// Value and ID, if the object exists. The ID is `None` if it was never observed.
     there: Option<(u64, Option<u32>)>,
     version: u64,
 }
@@ -45,11 +44,11 @@ enum Step {
     Stale(u32),
 }
 
-struct Named {
+struct ObjectModel {
     start: Object,
 }
 
-impl Model for Named {
+impl Model for ObjectModel {
     type State = Object;
     type Op = Step;
     // Remove and create.
@@ -107,8 +106,8 @@ impl Model for Named {
     }
 }
 
-/// Turns records into what the search understands, or says what is impossible at first sight.
-fn steps(history: &ObjectHistory) -> Result<(Named, Vec<Call<Step>>), String> {
+/// Converts records into checker input, or describes an obvious contradiction.
+fn steps(history: &ObjectHistory) -> Result<(ObjectModel, Vec<Call<Step>>), String> {
     let mut numbers: HashMap<String, u32> = HashMap::new();
     let mut number = |id: &str| -> u32 {
         let next = u32::try_from(numbers.len()).unwrap_or(u32::MAX);
@@ -120,10 +119,10 @@ fn steps(history: &ObjectHistory) -> Result<(Named, Vec<Call<Step>>), String> {
             }
         }
     };
-    // Who saw each value first, and with which ID.
+    // For each value, the tick of its first observation and the object's ID.
     let mut first_seen: HashMap<u64, (u64, u32)> = HashMap::new();
     for record in &history.records {
-        if let Answer::Saw(Some(seen)) = &record.answer {
+        if let Response::Saw(Some(seen)) = &record.response {
             let id = number(&seen.id);
             let first = first_seen.entry(seen.value).or_insert((record.ret, id));
             if first.1 != id {
@@ -139,46 +138,46 @@ fn steps(history: &ObjectHistory) -> Result<(Named, Vec<Call<Step>>), String> {
     let mut calls = Vec::with_capacity(history.records.len());
     for record in &history.records {
         let mut ret = Some(record.ret);
-        // A write of unknown outcome whose value was seen has happened, before that.
-        let written = match &record.ask {
-            Ask::Create(value) | Ask::Update(_, value) => first_seen.get(value).copied(),
-            Ask::Remove | Ask::Get => None,
+        // A write of unknown outcome took effect before its value was first observed.
+        let written = match &record.operation {
+            Request::Create(value) | Request::Update(_, value) => first_seen.get(value).copied(),
+            Request::Remove | Request::Get => None,
         };
-        if record.answer == Answer::Unknown {
+        if record.response == Response::Unknown {
             ret = written.map(|(seen, _)| seen);
             if ret.is_some_and(|ret| ret <= record.call) {
                 return Err("a value was seen before it was written".into());
             }
         }
-        let op = match (&record.ask, &record.answer) {
-            (Ask::Get, Answer::Saw(None)) => Step::Saw(None),
-            (Ask::Get, Answer::Saw(Some(seen))) => {
+        let op = match (&record.operation, &record.response) {
+            (Request::Get, Response::Saw(None)) => Step::Saw(None),
+            (Request::Get, Response::Saw(Some(seen))) => {
                 Step::Saw(Some((seen.value, number(&seen.id), seen.version)))
             }
-            (Ask::Create(value), Answer::Done(id)) => Step::Create {
+            (Request::Create(value), Response::Done(id)) => Step::Create {
                 value: *value,
                 id: Some(number(id)),
             },
-            (Ask::Create(value), Answer::Unknown) => Step::Create {
+            (Request::Create(value), Response::Unknown) => Step::Create {
                 value: *value,
                 id: written.map(|(_, id)| id),
             },
-            (Ask::Create(_), Answer::Exists) => Step::Exists,
-            (Ask::Update(seen, value), Answer::Done(_) | Answer::Unknown) => Step::Update {
+            (Request::Create(_), Response::Exists) => Step::Exists,
+            (Request::Update(seen, value), Response::Done(_) | Response::Unknown) => Step::Update {
                 from: seen.value,
                 value: *value,
                 id: number(&seen.id),
             },
-            (Ask::Update(seen, _), Answer::Stale) => Step::Stale(number(&seen.id)),
-            (Ask::Update(seen, _), Answer::Gone) => Step::Gone(Some(number(&seen.id))),
-            (Ask::Remove, Answer::Done(id)) => Step::Remove {
+            (Request::Update(seen, _), Response::Stale) => Step::Stale(number(&seen.id)),
+            (Request::Update(seen, _), Response::Gone) => Step::Gone(Some(number(&seen.id))),
+            (Request::Remove, Response::Done(id)) => Step::Remove {
                 id: Some(number(id)),
             },
-            (Ask::Remove, Answer::Unknown) => Step::Remove { id: None },
-            (Ask::Remove, Answer::Gone) => Step::Gone(None),
-            // A read without an answer says nothing.
-            (Ask::Get, Answer::Unknown) => continue,
-            (ask, answer) => return Err(format!("{ask:?} was answered {answer:?}")),
+            (Request::Remove, Response::Unknown) => Step::Remove { id: None },
+            (Request::Remove, Response::Gone) => Step::Gone(None),
+            // A read without a response adds no constraint.
+            (Request::Get, Response::Unknown) => continue,
+            (operation, response) => return Err(format!("{operation:?} was answered {response:?}")),
         };
         calls.push(Call {
             call: record.call,
@@ -190,7 +189,7 @@ fn steps(history: &ObjectHistory) -> Result<(Named, Vec<Call<Step>>), String> {
         there: start,
         version: history.start.as_ref().map_or(0, |seen| seen.version),
     };
-    Ok((Named { start }, calls))
+    Ok((ObjectModel { start }, calls))
 }
 
 fn judge(history: &ObjectHistory, budget: u64) -> Verdict {
@@ -206,11 +205,11 @@ pub fn verdict(history: &ObjectHistory) -> Verdict {
     judge(history, BUDGET)
 }
 
-/// A smaller history that is not linearizable either, for a person to read: the beginning up
-/// to where it goes wrong, without what does not matter. Each step only takes
-/// requirements away, so what remains is proof against the whole.
+/// Minimizes a non-linearizable history for display: takes the shortest failing prefix and drops
+/// irrelevant records. Each step only removes constraints, so the result still proves the
+/// violation.
 #[must_use]
-pub fn smallest(history: &ObjectHistory) -> Vec<Record> {
+pub fn minimize(history: &ObjectHistory) -> Vec<Record> {
     let wrong = |records: &[Record]| {
         let part = ObjectHistory {
             start: history.start.clone(),
@@ -223,7 +222,7 @@ pub fn smallest(history: &ObjectHistory) -> Vec<Record> {
         called
             .map(|record| match record.ret > tick {
                 true => Record {
-                    answer: Answer::Unknown,
+                    response: Response::Unknown,
                     ..record.clone()
                 },
                 false => record.clone(),
@@ -242,22 +241,22 @@ pub fn smallest(history: &ObjectHistory) -> Vec<Record> {
     while at > 0 {
         at -= 1;
         let effect_free = matches!(
-            records[at].answer,
-            Answer::Saw(_) | Answer::Exists | Answer::Gone | Answer::Stale
-        ) || records[at].ask == Ask::Get;
+            records[at].response,
+            Response::Saw(_) | Response::Exists | Response::Gone | Response::Stale
+        ) || records[at].operation == Request::Get;
         let mut without = records.clone();
         if effect_free {
             without.remove(at);
         } else {
             // A write may not be left out, but it may be allowed to happen at any time or never.
-            without[at].answer = Answer::Unknown;
+            without[at].response = Response::Unknown;
             without[at].call = 0;
         }
         if without != records && wrong(&without) {
             records = without;
         }
     }
-    // Writes that may be whenever they like matter only if somebody saw them.
+    // Unconstrained writes matter only if their value was observed.
     let seen: Vec<u64> = records
         .iter()
         .filter_map(saw)
@@ -265,30 +264,30 @@ pub fn smallest(history: &ObjectHistory) -> Vec<Record> {
         .collect();
     let from: Vec<u64> = records
         .iter()
-        .filter_map(|record| match (&record.ask, record.call) {
-            (Ask::Update(seen, _), 1..) => Some(seen.value),
+        .filter_map(|record| match (&record.operation, record.call) {
+            (Request::Update(seen, _), 1..) => Some(seen.value),
             _ => None,
         })
         .collect();
-    records.retain(|record| match record.ask {
-        Ask::Create(value) | Ask::Update(_, value) => {
+    records.retain(|record| match record.operation {
+        Request::Create(value) | Request::Update(_, value) => {
             record.call > 0 || seen.contains(&value) || from.contains(&value)
         }
-        Ask::Remove => record.call > 0,
-        Ask::Get => true,
+        Request::Remove => record.call > 0,
+        Request::Get => true,
     });
     records
 }
 
-fn saw(record: &Record) -> Option<&Seen> {
-    match &record.answer {
-        Answer::Saw(seen) => seen.as_ref(),
+fn saw(record: &Record) -> Option<&Observed> {
+    match &record.response {
+        Response::Saw(seen) => seen.as_ref(),
         _ => None,
     }
 }
 
-/// The history with one read changed to an answer that was true earlier, if there is such a
-/// read: a negative control, which the check must find.
+/// Returns a copy of the history with one read made stale, if a suitable read exists. This is a
+/// negative control: the checker must reject it.
 #[must_use]
 pub fn with_a_stale_read(history: &ObjectHistory) -> Option<ObjectHistory> {
     let mut reads: Vec<usize> = (0..history.records.len())
@@ -297,18 +296,18 @@ pub fn with_a_stale_read(history: &ObjectHistory) -> Option<ObjectHistory> {
     reads.sort_by_key(|&at| history.records[at].call);
     for (position, &late) in reads.iter().enumerate() {
         let newer = saw(&history.records[late])?;
-        // Somebody has seen the same before this one was called…
+        // The same state was observed before this read was called…
         let known = reads[..position].iter().any(|&at| {
             let record = &history.records[at];
             saw(record) == Some(newer) && record.ret < history.records[late].call
         });
-        // …and something older before.
+        // …and an earlier read observed an older version.
         let old = reads[..position]
             .iter()
             .find_map(|&at| saw(&history.records[at]).filter(|seen| seen.version < newer.version));
         if let (true, Some(old)) = (known, old) {
             let mut changed = history.clone();
-            changed.records[late].answer = Answer::Saw(Some(old.clone()));
+            changed.records[late].response = Response::Saw(Some(old.clone()));
             return Some(changed);
         }
     }
@@ -319,24 +318,24 @@ pub fn with_a_stale_read(history: &ObjectHistory) -> Option<ObjectHistory> {
 mod tests {
     use std::time::Duration;
 
-    use super::super::history::Who;
+    use super::super::history::ClientId;
     use super::*;
 
-    fn seen(value: u64, version: u64) -> Seen {
-        Seen {
+    fn seen(value: u64, version: u64) -> Observed {
+        Observed {
             value,
             id: "a".into(),
             version,
         }
     }
 
-    fn record(call: u64, ret: u64, ask: Ask, answer: Answer) -> Record {
+    fn record(call: u64, ret: u64, operation: Request, response: Response) -> Record {
         Record {
             call,
             ret,
-            ask,
-            answer,
-            who: Who { client: 1, host: 1 },
+            operation,
+            response,
+            client_id: ClientId { client: 1, host: 1 },
             at: Duration::ZERO,
         }
     }
@@ -348,81 +347,81 @@ mod tests {
         }
     }
 
-    fn done() -> Answer {
-        Answer::Done("a".into())
+    fn done() -> Response {
+        Response::Done("a".into())
     }
 
-    fn get(call: u64, ret: u64, what: Option<Seen>) -> Record {
-        record(call, ret, Ask::Get, Answer::Saw(what))
+    fn get(call: u64, ret: u64, what: Option<Observed>) -> Record {
+        record(call, ret, Request::Get, Response::Saw(what))
     }
 
-    /// Made, changed, read, removed, made again.
+    /// An object is created, updated, read, removed and recreated.
     fn life() -> Vec<Record> {
         vec![
             get(1, 2, None),
-            record(3, 6, Ask::Create(1), done()),
-            record(4, 7, Ask::Create(2), Answer::Exists),
+            record(3, 6, Request::Create(1), done()),
+            record(4, 7, Request::Create(2), Response::Exists),
             get(5, 8, Some(seen(1, 10))),
-            record(9, 12, Ask::Update(seen(1, 10), 3), done()),
-            record(10, 13, Ask::Update(seen(1, 10), 4), Answer::Stale),
+            record(9, 12, Request::Update(seen(1, 10), 3), done()),
+            record(10, 13, Request::Update(seen(1, 10), 4), Response::Stale),
             get(14, 15, Some(seen(3, 11))),
-            record(16, 17, Ask::Remove, done()),
-            record(18, 19, Ask::Update(seen(3, 11), 5), Answer::Gone),
+            record(16, 17, Request::Remove, done()),
+            record(18, 19, Request::Update(seen(3, 11), 5), Response::Gone),
             get(20, 21, None),
-            record(22, 23, Ask::Create(6), Answer::Done("b".into())),
-            record(24, 25, Ask::Update(seen(3, 11), 7), Answer::Gone),
+            record(22, 23, Request::Create(6), Response::Done("b".into())),
+            record(24, 25, Request::Update(seen(3, 11), 7), Response::Gone),
         ]
     }
 
     #[test]
-    fn a_life_is_linearizable_and_each_lie_about_it_is_not() {
+    fn a_valid_lifecycle_passes_and_each_altered_response_fails() {
         assert_eq!(verdict(&of(life())), Verdict::Linearizable);
-        let lie = |at: usize, answer: Answer| {
+        let lie = |at: usize, response: Response| {
             let mut records = life();
-            records[at].answer = answer;
+            records[at].response = response;
             assert_eq!(verdict(&of(records)), Verdict::Violation, "record {at}");
         };
-        lie(0, Answer::Saw(Some(seen(1, 10))));
+        lie(0, Response::Saw(Some(seen(1, 10))));
         lie(2, done());
-        // A lost update: both changed the same.
+        // A lost update: two updates of the same version both succeed.
         lie(5, done());
-        lie(6, Answer::Saw(Some(seen(1, 10))));
+        lie(6, Response::Saw(Some(seen(1, 10))));
         // The version goes back.
-        lie(6, Answer::Saw(Some(seen(3, 9))));
-        lie(7, Answer::Gone);
+        lie(6, Response::Saw(Some(seen(3, 9))));
+        lie(7, Response::Gone);
         lie(8, done());
-        lie(9, Answer::Saw(Some(seen(3, 11))));
-        lie(11, Answer::Stale);
+        lie(9, Response::Saw(Some(seen(3, 11))));
+        lie(11, Response::Stale);
     }
 
     #[test]
     fn a_write_of_unknown_outcome_that_was_seen_has_happened() {
         let mut records = life();
-        records[4].answer = Answer::Unknown;
-        records[7].answer = Answer::Unknown;
+        records[4].response = Response::Unknown;
+        records[7].response = Response::Unknown;
         assert_eq!(verdict(&of(records.clone())), Verdict::Linearizable);
         // Never removed, but gone.
         records.remove(7);
         assert_eq!(verdict(&of(records)), Verdict::Violation);
-        // Seen before it was asked for.
+        // The value is observed before its write was sent.
         let records = vec![
             get(1, 2, Some(seen(1, 5))),
-            record(3, 4, Ask::Create(1), Answer::Unknown),
+            record(3, 4, Request::Create(1), Response::Unknown),
         ];
         assert_eq!(verdict(&of(records)), Verdict::Violation);
         // Removed and made again by requests without an answer.
         let records = vec![
-            record(1, 2, Ask::Create(1), done()),
-            record(3, 4, Ask::Remove, Answer::Unknown),
-            record(5, 6, Ask::Create(2), Answer::Unknown),
-            record(7, 8, Ask::Remove, Answer::Done("b".into())),
+            record(1, 2, Request::Create(1), done()),
+            record(3, 4, Request::Remove, Response::Unknown),
+            record(5, 6, Request::Create(2), Response::Unknown),
+            record(7, 8, Request::Remove, Response::Done("b".into())),
             get(9, 10, None),
         ];
         assert_eq!(verdict(&of(records)), Verdict::Linearizable);
     }
 
     #[test]
-    fn what_is_shown_of_a_violation_is_only_what_matters() {
+    fn a_violation_is_minimized() {
         let mut records = life();
         // Long before and after it.
         for number in 0..50 {
@@ -430,14 +429,14 @@ mod tests {
             records.push(get(
                 at,
                 at + 1,
-                Some(Seen {
+                Some(Observed {
                     id: "b".into(),
                     ..seen(6, 30)
                 }),
             ));
         }
-        records[6].answer = Answer::Saw(Some(seen(1, 10)));
-        let shown = smallest(&of(records));
+        records[6].response = Response::Saw(Some(seen(1, 10)));
+        let shown = minimize(&of(records));
         assert!((1..=4).contains(&shown.len()), "{shown:#?}");
         assert!(shown.iter().any(|record| record.call == 14), "{shown:#?}");
         assert_eq!(verdict(&of(shown)), Verdict::Violation);

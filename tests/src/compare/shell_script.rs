@@ -1,8 +1,8 @@
-//! The same `docker` command line at Docker Engine and here, and what comes back.
+//! Runs shell scripts of `docker` commands against an engine and records the output.
 //!
-//! Scripts are talks (`tests/cases/docker`) whose lines are typed into a shell: `docker` speaks with the engine under
-//! comparison, the directory is empty at first, and $IMAGES stands before the names of the registry's images.
-//! `await VALUE COMMAND…` types the command again until it prints the value, or fails after a while.
+//! The scripts are in `tests/cases/docker`. Each starts in an empty directory, with `docker`
+//! pointing at the engine under test and `$IMAGES` set to the registry's address. `await VALUE
+//! COMMAND…` repeats the command until it prints the value or times out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,39 +14,39 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::facts::Facts;
-use super::plain::{self, Plain};
-use super::talk::Talk;
+use super::normalizer::{self, Normalizer};
+use super::cluster_script::Script;
 use crate::lab::{REGISTRY, wait_until};
 
-/// For an `await`.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Seconds that a line may take; then it has no exit status of its own.
+/// Timeout for an `await` directive.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of one command in seconds, as an argument for `timeout`.
 const LIMIT: &str = "60";
 
-/// An engine, and the place where its commands are typed.
+/// A shell environment that points at one engine.
 #[derive(Debug)]
 pub struct Terminal {
-    /// Where the engine listens.
+    /// The engine's API socket.
     pub socket: PathBuf,
     /// A directory that the engine's host sees at the same path.
     pub dir: PathBuf,
     /// Address of the engine's host.
     pub addr: String,
-    /// What the engine's host is called.
+    /// Name of the engine's host.
     pub host: String,
 }
 
 impl Terminal {
-    /// Types one line.
+    /// Runs one shell command.
     ///
     /// # Errors
-    /// There is no shell.
+    /// Fails if there is no shell.
     pub fn line(&self, line: &str) -> Result<Output> {
         let output = Command::new("timeout")
             .args([LIMIT, "sh", "-c", line])
             .current_dir(&self.dir)
             .env("DOCKER_HOST", format!("unix://{}", self.socket.display()))
-            // The newest that Debian's engine speaks.
+            // The newest version that Debian's engine supports.
             .env("DOCKER_API_VERSION", "1.41")
             .env("DOCKER_CONFIG", self.dir.join(".docker"))
             .env("DOCKER_CLI_HINTS", "false")
@@ -55,40 +55,41 @@ impl Terminal {
             .env("TZ", "UTC")
             .stdin(Stdio::null())
             .output();
-        output.with_context(|| format!("typing {line}"))
+        output.with_context(|| format!("running {line}"))
     }
 
-    /// Types a line that must succeed, and returns what it printed.
+    /// Runs a command that must succeed, and returns its standard output.
     ///
     /// # Errors
-    /// It fails; the error has what it said.
-    pub fn must(&self, line: &str) -> Result<String> {
+    /// Fails if the command fails; the error includes its standard error.
+    pub fn run_checked(&self, line: &str) -> Result<String> {
         let output = self.line(line)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{line}: {}", said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{line}: {}", stderr.trim());
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
     /// Gives the engine the images of the scripts: busybox and nginx, by their short names only.
     ///
     /// # Errors
-    /// The registry does not have them.
+    /// Fails if the registry does not have them.
     pub fn prepare(&self) -> Result<()> {
         fs::create_dir_all(&self.dir)?;
         for image in ["busybox", "nginx"] {
-            self.must(&format!("docker pull -q $IMAGES/{image}"))?;
-            self.must(&format!("docker tag $IMAGES/{image} {image}"))?;
-            self.must(&format!("docker rmi $IMAGES/{image}"))?;
+            self.run_checked(&format!("docker pull -q $IMAGES/{image}"))?;
+            self.run_checked(&format!("docker tag $IMAGES/{image} {image}"))?;
+            self.run_checked(&format!("docker rmi $IMAGES/{image}"))?;
         }
-        // What the first container needs stays for the others.
-        self.must("docker run --rm -p 9999:80 busybox true")?;
+        // Create the resources that persist after the first container, so they are not seen as
+        // leaks.
+        self.run_checked("docker run --rm -p 9999:80 busybox true")?;
         Ok(())
     }
 
-    /// Removes what a script has left, so that the next one begins with the images only.
+    /// Removes everything that a script created, except images.
     ///
     /// # Errors
-    /// The engine does not answer any more.
+    /// Fails if the engine does not answer any more.
     pub fn clear(&self) -> Result<()> {
         for line in [
             "docker swarm leave --force 2>/dev/null || true",
@@ -96,35 +97,36 @@ impl Terminal {
             "docker volume ls -q | xargs -r docker volume rm",
             "docker network ls -qf type=custom | xargs -r docker network rm",
         ] {
-            self.must(line)?;
+            self.run_checked(line)?;
         }
         fs::remove_dir_all(&self.dir)?;
         Ok(fs::create_dir_all(&self.dir)?)
     }
 }
 
-/// What one engine has answered to a script.
+/// The raw outputs of one script on one engine.
 #[derive(Debug)]
-pub struct Answers {
-    /// Words of this engine alone, and what stands for them.
+pub struct Transcript {
+    /// Engine-specific words and their placeholders.
     own: Vec<(String, &'static str)>,
-    /// Each under its line.
+    /// Each command with its output.
     lines: Vec<(String, Output)>,
 }
 
-/// Types a script.
+/// Runs a script.
 ///
 /// # Errors
-/// What is awaited does not come.
-pub fn run(script: &Talk, terminal: &Terminal) -> Result<Answers> {
+/// Fails if a command cannot be started or an `await` times out.
+pub fn run(script: &Script, terminal: &Terminal) -> Result<Transcript> {
     let own = [
         (terminal.dir.to_string_lossy().into_owned(), "(here)"),
         (terminal.socket.to_string_lossy().into_owned(), "(socket)"),
         (terminal.addr.clone(), "(address)"),
         (terminal.host.clone(), "(host)"),
     ];
-    let root = terminal.must("docker info --format '{{.DockerRootDir}}'")?;
-    // What is in it has the host's name, too; the directory of the scripts may be below it.
+    let root = terminal.run_checked("docker info --format '{{.DockerRootDir}}'")?;
+    // Replacement order matters: the root contains the host name, and may contain the working
+    // directory.
     let [here, socket, addr, host] = own;
     let own = vec![here, socket, (root, "(root)"), addr, host];
     let mut lines = Vec::new();
@@ -133,62 +135,62 @@ pub fn run(script: &Talk, terminal: &Terminal) -> Result<Answers> {
             let (value, command) = awaited
                 .split_once(' ')
                 .with_context(|| format!("await VALUE COMMAND: {line}"))?;
-            wait_until(PATIENCE, &format!("it is {value}"), || {
-                Ok((terminal.must(command)? == value).then_some(()))
+            wait_until(WAIT_TIMEOUT, &format!("it is {value}"), || {
+                Ok((terminal.run_checked(command)? == value).then_some(()))
             })
             .with_context(|| line.clone())?;
             continue;
         }
         lines.push((format!("{:02} {line}", number + 1), terminal.line(line)?));
     }
-    Ok(Answers { own, lines })
+    Ok(Transcript { own, lines })
 }
 
-/// What can be compared of the answers of two engines.
+/// Normalizes the outputs of two engines for comparison.
 ///
 /// # Errors
-/// None that a caller could cause.
-pub fn comparable(one: &Answers, other: &Answers) -> Result<[Facts; 2]> {
+/// Fails only if a built-in regular expression is invalid.
+pub fn comparable(one: &Transcript, other: &Transcript) -> Result<[Facts; 2]> {
     let both = &one.identifiers()? & &other.identifiers()?;
     Ok([one.facts(&both)?, other.facts(&both)?])
 }
 
-impl Answers {
-    /// Everything that could be an identifier.
+impl Transcript {
+    /// Returns all ID-like strings in the outputs.
     fn identifiers(&self) -> Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
         for (_, output) in &self.lines {
             for text in [&output.stdout, &output.stderr] {
-                found.extend(plain::identifiers(&String::from_utf8_lossy(text))?);
+                found.extend(normalizer::identifiers(&String::from_utf8_lossy(text))?);
             }
         }
         Ok(found)
     }
 
-    /// `both`: what the other engine says as well.
+    /// Normalizes the outputs. `both` holds the ID-like strings that both engines print.
     fn facts(&self, both: &BTreeSet<String>) -> Result<Facts> {
-        let mut plain = Plain::new(self.own.clone(), both)?;
+        let mut normalizer = Normalizer::new(self.own.clone(), both)?;
         let mut facts = Facts::new();
         for (key, output) in &self.lines {
-            plain.next_line();
+            normalizer.next_line();
             let status = output
                 .status
                 .code()
                 .map_or("none".to_owned(), |code| code.to_string());
             facts.insert(format!("{key} / status"), status);
-            let said = plain.text(&String::from_utf8_lossy(&output.stderr));
-            // Newer engines say the same in lower case.
-            let said = said.to_lowercase();
-            facts.insert(format!("{key} / stderr"), said);
+            let stderr = normalizer.text(&String::from_utf8_lossy(&output.stderr));
+            // Newer engines print the same messages in lower case.
+            let stderr = stderr.to_lowercase();
+            facts.insert(format!("{key} / stderr"), stderr);
             let printed = String::from_utf8_lossy(&output.stdout);
             match serde_json::from_str(&printed) {
                 Ok(value @ (Value::Array(_) | Value::Object(_))) => {
                     for (path, value) in leaves(&value) {
-                        facts.insert(format!("{key} / {path}"), plain.text(&value));
+                        facts.insert(format!("{key} / {path}"), normalizer.text(&value));
                     }
                 }
                 _ => {
-                    facts.insert(format!("{key} / stdout"), plain.text(&printed));
+                    facts.insert(format!("{key} / stdout"), normalizer.text(&printed));
                 }
             }
         }
@@ -196,12 +198,12 @@ impl Answers {
     }
 }
 
-/// Each value of a JSON text under its path, so that one that differs is one difference.
+/// Flattens JSON into values by path, so that each differing value is one difference.
 fn leaves(value: &Value) -> BTreeMap<String, String> {
     fn walk(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
         match value {
             Value::Object(fields) if !fields.is_empty() => {
-                // Where the files of an image are is nobody's business.
+                // Storage paths are an implementation detail.
                 for (name, value) in fields.iter().filter(|(name, _)| *name != "GraphDriver") {
                     walk(&format!("{path}.{name}"), value, found);
                 }

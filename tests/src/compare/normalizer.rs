@@ -1,8 +1,8 @@
-//! Answers without what is different each time: identifiers, times, what a host is called.
+//! Normalizes command output by masking IDs, times and host names.
 //!
-//! Nothing is made equal that is not: an identifier is named after the place where it was first seen, so that it must be the
-//! same one again wherever the other engine shows the same one again. What both engines say is no identifier of an object,
-//! but a word of as many letters, or the digest of an image; it is compared as it is.
+//! Masking preserves identity: an ID is named after the position where it first appeared, so both
+//! engines must repeat IDs in the same positions. An ID-like string that both engines print is an
+//! ordinary word or an image digest, and is compared unchanged.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -10,42 +10,43 @@ use std::time::{Duration, SystemTime};
 use anyhow::Result;
 use regex::{Captures, Regex};
 
-/// Of containers and images, of everything else, and the short form of both.
+/// Matches container and image IDs, other object IDs, and the short form of both.
 const ID: &str = r"\b([0-9a-f]{64}|[0-9a-z]{25}|[0-9a-z]{12})\b";
 
-/// Everything in a text that could be an identifier.
+/// Returns all ID-like strings in a text.
 ///
 /// # Errors
-/// None that a caller could cause.
+/// Fails only if a built-in regular expression is invalid.
 pub fn identifiers(text: &str) -> Result<BTreeSet<String>> {
     let found = Regex::new(ID)?;
     let found = found.find_iter(text).map(|id| id.as_str().to_owned());
     Ok(found.collect())
 }
 
-/// Makes the answers of one engine comparable, one after the other.
+/// Normalizes the outputs of one engine, in script order.
 #[derive(Debug)]
-pub struct Plain<'a> {
+pub struct Normalizer<'a> {
     own: Vec<(String, &'static str)>,
     both: &'a BTreeSet<String>,
     id: Regex,
     moment: Regex,
     time: Regex,
     layout: [(Regex, &'static str); 3],
-    /// Seen so far, with their names.
+    /// IDs seen so far, with their placeholders.
     ids: Vec<(String, String)>,
-    /// Of the answer that is read.
+    /// Number of the current script line.
     line: usize,
     in_line: usize,
-    /// Today's and yesterday's date may stand in an answer; older ones are compared.
+    /// Yesterday's date. Timestamps from then on are masked; older ones are compared.
     begin: String,
 }
 
-impl<'a> Plain<'a> {
-    /// `own`: words of this engine alone, and what stands for them. `both`: [`identifiers`] that the other engine says, too.
+impl<'a> Normalizer<'a> {
+    /// Creates a normalizer. `own` maps engine-specific words to placeholders; `both` holds the
+    /// [`identifiers`] that both engines print.
     ///
     /// # Errors
-    /// None that a caller could cause.
+    /// Fails only if a built-in regular expression is invalid.
     pub fn new(
         own: impl IntoIterator<Item = (String, &'static str)>,
         both: &'a BTreeSet<String>,
@@ -66,7 +67,7 @@ impl<'a> Plain<'a> {
             layout: [
                 (Regex::new(r" {2,}")?, "  "),
                 (Regex::new(r"\s+\n")?, "\n"),
-                // How the client's library speaks.
+                // Prefix added by the client's gRPC library.
                 (Regex::new(r"rpc error: code = \w+ desc = ")?, ""),
             ],
             ids: Vec::new(),
@@ -76,13 +77,13 @@ impl<'a> Plain<'a> {
         })
     }
 
-    /// What follows is the answer to the next line.
+    /// Advances to the output of the next script line.
     pub fn next_line(&mut self) {
         self.line += 1;
         self.in_line = 0;
     }
 
-    /// A text in one line.
+    /// Normalizes a text and joins it into one line.
     pub fn text(&mut self, text: &str) -> String {
         let mut text = text.to_owned();
         for (word, instead) in &self.own {
@@ -109,7 +110,7 @@ impl<'a> Plain<'a> {
                 match (found.get(1), found.get(5)) {
                     (Some(_), _) => "Up (moment)".to_owned(),
                     (None, Some(_)) => "(moment) ago".to_owned(),
-                    // How long something waits or may take.
+                    // A timeout or delay, which must match.
                     (None, None) => found[0].to_owned(),
                 }
             })
@@ -120,7 +121,7 @@ impl<'a> Plain<'a> {
         text.trim_end().replace('\n', " ⏎ ")
     }
 
-    /// Short forms have the name of the long one.
+    /// Returns the placeholder for an ID. Short and long forms get the same placeholder.
     fn name(&mut self, id: &str) -> String {
         if self.both.iter().any(|word| word.starts_with(id)) {
             return id.to_owned();
@@ -160,48 +161,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identifier_must_be_the_same_one_again() -> Result<()> {
+    fn repeated_ids_get_the_same_placeholder() -> Result<()> {
         let (first, second) = ("0123456789ab".repeat(6), "ba9876543210".repeat(6));
         let (first, second) = (&first[..64], &second[..64]);
         let both = identifiers("an image: feedfeedfeed, and experimental")?;
-        let mut plain = Plain::new([("h1".to_owned(), "(host)")], &both)?;
-        plain.next_line();
-        assert_eq!(plain.text(&format!("{first}\n")), "(id 1.1)");
-        plain.next_line();
+        let mut normalizer = Normalizer::new([("h1".to_owned(), "(host)")], &both)?;
+        normalizer.next_line();
+        assert_eq!(normalizer.text(&format!("{first}\n")), "(id 1.1)");
+        normalizer.next_line();
         let text = format!("{}   h1 {} sh1", &second[..12], &first[..12]);
-        assert_eq!(plain.text(&text), "(id 2.1)  (host) (id 1.1) sh1");
+        assert_eq!(normalizer.text(&text), "(id 2.1)  (host) (id 1.1) sh1");
         assert_eq!(
-            plain.text("feedfeedfeed"),
+            normalizer.text("feedfeedfeed"),
             "feedfeedfeed",
             "an image's digest"
         );
         // Identifiers of letters only do happen.
         assert_eq!(
-            plain.text("mergckjtsfzf is experimental"),
+            normalizer.text("mergckjtsfzf is experimental"),
             "(id 2.2) is experimental"
         );
         Ok(())
     }
 
     #[test]
-    fn only_times_of_now_are_left_out() -> Result<()> {
+    fn only_recent_times_are_masked() -> Result<()> {
         let none = BTreeSet::new();
-        let mut plain = Plain::new([], &none)?;
+        let mut normalizer = Normalizer::new([], &none)?;
         let now = prost_types::Timestamp::from(SystemTime::now()).to_string();
-        assert_eq!(plain.text(&now), "(nowTZ)");
+        assert_eq!(normalizer.text(&now), "(nowTZ)");
         for text in [
             "0001-01-01T00:00:00Z",
             "2023-11-14T22:13:20Z",
             "in 10 seconds",
         ] {
-            assert_eq!(plain.text(text), text);
+            assert_eq!(normalizer.text(text), text);
         }
         assert_eq!(
-            plain.text("Up 3 seconds (healthy)"),
+            normalizer.text("Up 3 seconds (healthy)"),
             "Up (moment) (healthy)"
         );
         assert_eq!(
-            plain.text("Exited (1) About a minute ago"),
+            normalizer.text("Exited (1) About a minute ago"),
             "Exited (1) (moment) ago"
         );
         Ok(())

@@ -1,18 +1,18 @@
-//! Counts and prints what came back otherwise, where lines were typed at both engines.
+//! Counts and prints the differences between the two engines' outputs for a script.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use super::facts::{Difference, Facts, Reason, differences};
 
-/// Characters of an answer that are printed.
+/// Maximum number of characters printed per output.
 const SHOWN: usize = 600;
 
-/// What was compared so far.
+/// Running totals of the comparison.
 #[derive(Debug)]
-pub struct Answers<'a> {
+pub struct Tally<'a> {
     reasons: &'a [Reason],
-    /// Differences with a reason are printed as well.
+    /// Whether to also print documented differences.
     all: bool,
     used: BTreeSet<usize>,
     same: usize,
@@ -20,8 +20,8 @@ pub struct Answers<'a> {
     unexplained: usize,
 }
 
-impl<'a> Answers<'a> {
-    /// None yet.
+impl<'a> Tally<'a> {
+    /// Creates an empty tally.
     #[must_use]
     pub fn new(reasons: &'a [Reason], all: bool) -> Self {
         Self {
@@ -34,13 +34,13 @@ impl<'a> Answers<'a> {
         }
     }
 
-    /// Compares the answers to one talk, and prints what differs.
-    pub fn compare(&mut self, talk: &str, right: &Facts, here: &Facts) {
-        let found = differences(right, here);
-        self.same += right.len().saturating_sub(found.len());
+    /// Compares the outputs of one script and prints the differences.
+    pub fn compare(&mut self, script: &str, expected: &Facts, actual: &Facts) {
+        let found = differences(expected, actual);
+        self.same += expected.len().saturating_sub(found.len());
         for difference in found {
             let mut reasons = self.reasons.iter();
-            let reason = reasons.position(|reason| reason.explains(talk, &difference));
+            let reason = reasons.position(|reason| reason.explains(script, &difference));
             match reason {
                 Some(number) => {
                     self.used.insert(number);
@@ -51,32 +51,32 @@ impl<'a> Answers<'a> {
             if reason.is_some() && !self.all {
                 continue;
             }
-            let Difference { fact, right, here } = difference;
-            let [right, here] =
-                [right, here].map(|text| -> String { text.chars().take(SHOWN).collect() });
-            println!("{talk}: {fact}\n    docker  {right}\n    swarm   {here}");
+            let Difference { fact, expected, actual } = difference;
+            let [expected, actual] =
+                [expected, actual].map(|text| -> String { text.chars().take(SHOWN).collect() });
+            println!("{script}: {fact}\n    docker  {expected}\n    swarm   {actual}");
             if let Some(number) = reason {
                 println!("    {}", self.reasons[number].line);
             }
         }
     }
 
-    /// Something is wrong that no reason can excuse.
-    pub fn wrong(&mut self, text: &str) {
+    /// Records and prints a failure that no documented reason can explain.
+    pub fn fail(&mut self, text: &str) {
         self.unexplained += 1;
         println!("{text}");
     }
 
-    /// Lines of the table that explained nothing, of those that name one of these talks.
-    pub fn unused(&self, talks: &[&str]) -> Vec<&'a Reason> {
+    /// Returns the reasons that name one of these scripts but matched no difference.
+    pub fn unused(&self, scripts: &[&str]) -> Vec<&'a Reason> {
         let reasons = self.reasons.iter().enumerate();
         let unused = reasons.filter(|(number, reason)| {
-            !self.used.contains(number) && talks.iter().any(|talk| reason.names(talk))
+            !self.used.contains(number) && scripts.iter().any(|script| reason.names(script))
         });
         unused.map(|(_, reason)| reason).collect()
     }
 
-    /// Prints the sum. The status is 1 when something differs without a reason.
+    /// Prints the totals. Returns status 1 if any difference is undocumented.
     #[must_use]
     pub fn finish(self) -> ExitCode {
         println!(

@@ -1,10 +1,9 @@
-//! Clients that use the Control API at once, and write down what they were answered.
+//! Concurrent Control API clients that record their requests and responses.
 //!
-//! Each client speaks to one manager over its local socket. Objects are networks and
-//! services without tasks, of which a few are in use at a time, and labels of nodes.
-//! Every write puts a number of its own into a label, so that a reader can tell
-//! whose write it sees. An object is used for a while, then another takes its place:
-//! short histories of much contention are what finds mistakes.
+//! Each client uses one manager's local socket. The objects are node labels and a small working set
+//! of networks and services without tasks. Every write stores a unique number in a label, so each
+//! read identifies the write that it observed. Objects are replaced regularly, because short
+//! histories with high contention are best at finding bugs.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -28,23 +27,23 @@ use swarm_proto::v1::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::history::{Answer, Ask, History, Record, Seen, Who};
+use super::history::{Response, Request, History, Record, Observed, ClientId};
 use crate::lab::host_dir;
 
 /// Objects in use at a time.
 const OBJECTS: usize = 24;
-/// Operations after which another object takes the place of one.
+/// Operations after which an object is replaced.
 const OPS_PER_OBJECT: u64 = 250;
-/// Longer than a manager looks for a leader, so that it can say that there is none.
-const PATIENCE: Duration = Duration::from_secs(25);
-/// Between two attempts of a client whose manager refuses: the pace of the fault.
+/// Request timeout. Exceeds a manager's wait for a leader, so that its error arrives first.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(25);
+/// Delay after a failed request.
 const REFUSED_WAIT: Duration = Duration::from_millis(50);
 /// The label that holds the number.
 const LABEL: &str = "fire";
-/// Names of objects begin so.
+/// Prefix of object names.
 const PREFIX: &str = "fire-";
 
-/// What kind of object a name is of.
+/// The type of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Network,
@@ -61,12 +60,12 @@ struct Object {
     ops: u64,
 }
 
-/// What was counted.
+/// Operation counts by outcome.
 #[derive(Default, Debug)]
 pub struct Counts {
-    /// Operations that were answered as asked or refused for a reason in the objects.
+    /// Operations that succeeded or were rejected because of the object's state.
     pub answered: AtomicU64,
-    /// Not done, because no manager could: no leader, no quorum, not a manager.
+    /// Operations that were not executed: no leader, no quorum, or not a manager.
     pub refused: AtomicU64,
     /// Outcome unknown.
     pub unknown: AtomicU64,
@@ -86,22 +85,22 @@ impl Counts {
 #[derive(Debug)]
 pub struct Gaps {
     last: Instant,
-    /// What is happening to the cluster.
+    /// The current fault or phase.
     event: String,
     /// Per event, the longest time without an acknowledged write anywhere.
     worst: BTreeMap<String, Duration>,
 }
 
-/// What all clients share.
+/// State shared by all clients.
 pub struct Shared {
-    /// Everything that was asked and answered.
+    /// All requests and responses.
     pub history: History,
-    /// How it ended.
+    /// Operation counts by outcome.
     pub counts: Counts,
     gaps: Mutex<Gaps>,
     objects: Mutex<Vec<Object>>,
-    /// What was last seen of each object.
-    seen: Mutex<HashMap<String, Seen>>,
+    /// The last observed state of each object.
+    seen: Mutex<HashMap<String, Observed>>,
     specs: Mutex<HashMap<String, NodeSpec>>,
     values: AtomicU64,
     names: AtomicU64,
@@ -155,7 +154,7 @@ impl Shared {
         }
     }
 
-    /// From now on this happens to the cluster.
+    /// Attributes subsequent write gaps to the fault or phase `name`.
     pub fn event(&self, name: &str) {
         let mut gaps = self.gaps.lock();
         gaps.note();
@@ -180,7 +179,7 @@ impl Shared {
         self.reasons.lock().clone()
     }
 
-    /// Lets the clients end. That nothing is written from now on is nobody's fault.
+    /// Records the final write gap and stops the clients.
     pub fn stop(&self) {
         self.gaps.lock().note();
         self.stop.store(true, Ordering::Relaxed);
@@ -189,7 +188,7 @@ impl Shared {
     /// Puts a first value into the label of each node.
     ///
     /// # Errors
-    /// The manager refuses it.
+    /// Fails if the manager refuses it.
     pub async fn prepare(&self, host: u16) -> Result<()> {
         let mut client = connect(host);
         let objects = self.objects.lock().clone();
@@ -219,12 +218,12 @@ impl Shared {
         Ok(())
     }
 
-    /// Reads every object that was ever used, once, at this host. Retries until it is answered.
+    /// Reads each named object once from the client's host, retrying failed reads.
     ///
     /// # Errors
-    /// It is refused for longer than a minute.
-    pub async fn read_everything(&self, who: Who, names: &[String]) -> Result<()> {
-        let mut client = Client::new(who);
+    /// Fails if a read keeps failing for longer than a minute.
+    pub async fn read_everything(&self, client_id: ClientId, names: &[String]) -> Result<()> {
+        let mut client = Client::new(client_id);
         for name in names {
             let kind = match name.strip_prefix(PREFIX) {
                 Some(rest) if rest.starts_with('n') => Kind::Network,
@@ -235,8 +234,8 @@ impl Shared {
             loop {
                 let start = client.begin(self);
                 match client.get(kind, name).await {
-                    Outcome::Answered(answer) => {
-                        client.record(self, name, start, Ask::Get, answer);
+                    Outcome::Answered(response) => {
+                        client.record(self, name, start, Request::Get, response);
                         break;
                     }
                     Outcome::Refused(why) | Outcome::Unknown(why) => {
@@ -260,7 +259,7 @@ impl Shared {
     }
 
     fn note(&self, why: &str) {
-        // One sentence per kind of reason: without identifiers, numbers and addresses.
+        // Group similar messages by removing IDs and digits.
         let words = why
             .split(' ')
             .map(|word| match swarm_proto::id::is_id(word) {
@@ -288,7 +287,7 @@ impl Gaps {
 
 /// How a request ended.
 enum Outcome {
-    Answered(Answer),
+    Answered(Response),
     /// Certainly not done.
     Refused(String),
     Unknown(String),
@@ -296,7 +295,7 @@ enum Outcome {
 
 /// One client.
 pub struct Client {
-    who: Who,
+    client_id: ClientId,
     api: ControlClient<Channel>,
 }
 
@@ -323,14 +322,14 @@ struct Start {
 impl Client {
     /// A client of a host's manager.
     #[must_use]
-    pub fn new(who: Who) -> Self {
+    pub fn new(client_id: ClientId) -> Self {
         Self {
-            who,
-            api: connect(who.host),
+            client_id,
+            api: connect(client_id.host),
         }
     }
 
-    /// Uses the cluster until it is told to stop.
+    /// Sends random requests until [`Shared::stop`] is called.
     pub async fn run(mut self, shared: Arc<Shared>, mut random: StdRng) {
         while !shared.stop.load(Ordering::Relaxed) {
             let object = shared.pick(&mut random);
@@ -365,27 +364,27 @@ impl Client {
     ) -> Outcome {
         let known = shared.seen.lock().get(&object.name).cloned();
         let value = shared.values.fetch_add(1, Ordering::Relaxed);
-        let ask = match (choice, known, object.kind) {
-            (..55, ..) => Ask::Get,
-            (55..80, Some(seen), Kind::Service | Kind::Node) => Ask::Update(seen, value),
-            (_, _, Kind::Node) => Ask::Get,
-            // More that makes than that removes, so that mostly something is there.
-            (55..92, ..) => Ask::Create(value),
-            _ => Ask::Remove,
+        let operation = match (choice, known, object.kind) {
+            (..55, ..) => Request::Get,
+            (55..80, Some(seen), Kind::Service | Kind::Node) => Request::Update(seen, value),
+            (_, _, Kind::Node) => Request::Get,
+            // Create more often than remove, so that the object usually exists.
+            (55..92, ..) => Request::Create(value),
+            _ => Request::Remove,
         };
         let start = self.begin(shared);
-        let outcome = match &ask {
-            Ask::Get => self.get(object.kind, &object.name).await,
-            Ask::Create(value) => self.create(shared, object, *value).await,
-            Ask::Update(seen, value) => self.update(shared, object, seen, *value).await,
-            Ask::Remove => self.remove(object).await,
+        let outcome = match &operation {
+            Request::Get => self.get(object.kind, &object.name).await,
+            Request::Create(value) => self.create(shared, object, *value).await,
+            Request::Update(seen, value) => self.update(shared, object, seen, *value).await,
+            Request::Remove => self.remove(object).await,
         };
-        let write = ask != Ask::Get;
+        let write = operation != Request::Get;
         match &outcome {
-            Outcome::Answered(Answer::Saw(seen)) if write => {
-                // The write is done, and the answer shows what is there by now: two facts.
-                let id = match (&ask, seen) {
-                    (Ask::Update(before, _), _) => before.id.clone(),
+            Outcome::Answered(Response::Saw(seen)) if write => {
+                // Record two operations: the write, and a read of the state in its response.
+                let id = match (&operation, seen) {
+                    (Request::Update(before, _), _) => before.id.clone(),
                     (_, Some(seen)) => seen.id.clone(),
                     _ => String::new(),
                 };
@@ -393,29 +392,29 @@ impl Client {
                     call: start.call,
                     at: start.at,
                 };
-                self.record(shared, &object.name, start, ask, Answer::Done(id));
+                self.record(shared, &object.name, start, operation, Response::Done(id));
                 self.record(
                     shared,
                     &object.name,
                     read,
-                    Ask::Get,
-                    Answer::Saw(seen.clone()),
+                    Request::Get,
+                    Response::Saw(seen.clone()),
                 );
                 shared.acknowledged();
             }
-            Outcome::Answered(answer) => {
-                if write && matches!(answer, Answer::Done(_)) {
+            Outcome::Answered(response) => {
+                if write && matches!(response, Response::Done(_)) {
                     shared.acknowledged();
                 }
-                self.record(shared, &object.name, start, ask, answer.clone());
+                self.record(shared, &object.name, start, operation, response.clone());
             }
             Outcome::Unknown(_) if write => {
-                self.record(shared, &object.name, start, ask, Answer::Unknown);
+                self.record(shared, &object.name, start, operation, Response::Unknown);
             }
             Outcome::Unknown(_) | Outcome::Refused(_) => {}
         }
-        if let Outcome::Answered(Answer::Saw(Some(seen))) = &outcome {
-            // Sometimes an older one stays, so that updates are out of sequence too.
+        if let Outcome::Answered(Response::Saw(Some(seen))) = &outcome {
+            // Sometimes keep the older state, to provoke version conflicts.
             if random.random_range(0..10) > 0 {
                 shared.seen.lock().insert(object.name.clone(), seen.clone());
             }
@@ -430,19 +429,19 @@ impl Client {
         }
     }
 
-    fn record(&self, shared: &Shared, object: &str, start: Start, ask: Ask, answer: Answer) {
+    fn record(&self, shared: &Shared, object: &str, start: Start, operation: Request, response: Response) {
         let record = Record {
             call: start.call,
             ret: shared.history.tick(),
-            ask,
-            answer,
-            who: self.who,
+            operation,
+            response,
+            client_id: self.client_id,
             at: start.at,
         };
         shared.history.add(object, record);
     }
 
-    /// One list is a read of every object in use.
+    /// Lists services and networks, and records a read of each one in the working set.
     async fn list(&mut self, shared: &Shared) -> Outcome {
         let objects = shared.objects.lock().clone();
         let filters = Some(Filters {
@@ -467,7 +466,7 @@ impl Client {
             Ok(listed) => listed.networks,
             Err(status) => return failed(&status, false),
         };
-        let found: HashMap<String, Seen> = services
+        let found: HashMap<String, Observed> = services
             .iter()
             .filter_map(|service| Some((service_name(service)?, service_seen(service)?)))
             .chain(
@@ -484,9 +483,9 @@ impl Client {
             };
             let begun = Start { ..*begun };
             let seen = found.get(&object.name).cloned();
-            self.record(shared, &object.name, begun, Ask::Get, Answer::Saw(seen));
+            self.record(shared, &object.name, begun, Request::Get, Response::Saw(seen));
         }
-        Outcome::Answered(Answer::Saw(None))
+        Outcome::Answered(Response::Saw(None))
     }
 
     async fn get(&mut self, kind: Kind, name: &str) -> Outcome {
@@ -509,9 +508,9 @@ impl Client {
                 .map(|node| node_seen(&node)),
         };
         match seen {
-            Ok(Some(seen)) => Outcome::Answered(Answer::Saw(Some(seen))),
+            Ok(Some(seen)) => Outcome::Answered(Response::Saw(Some(seen))),
             Ok(None) => Outcome::Unknown("an object without its label".into()),
-            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Answer::Saw(None)),
+            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Response::Saw(None)),
             Err(status) => failed(&status, false),
         }
     }
@@ -539,10 +538,10 @@ impl Client {
                 .map(|created| created.service.as_ref().and_then(service_seen))
         };
         match seen {
-            Ok(Some(seen)) => Outcome::Answered(Answer::Saw(Some(seen))),
+            Ok(Some(seen)) => Outcome::Answered(Response::Saw(Some(seen))),
             Ok(None) => Outcome::Unknown("an object without its label".into()),
             Err(status) if status.code() == Code::AlreadyExists => {
-                Outcome::Answered(Answer::Exists)
+                Outcome::Answered(Response::Exists)
             }
             Err(status) => failed(&status, true),
         }
@@ -552,7 +551,7 @@ impl Client {
         &mut self,
         shared: &Shared,
         object: &Object,
-        seen: &Seen,
+        seen: &Observed,
         value: u64,
     ) -> Outcome {
         let labels = BTreeMap::from([(LABEL.to_owned(), value.to_string())]);
@@ -593,10 +592,10 @@ impl Client {
                 .map(|service| service_seen(&service))
         };
         match answered {
-            Ok(Some(seen)) => Outcome::Answered(Answer::Saw(Some(seen))),
+            Ok(Some(seen)) => Outcome::Answered(Response::Saw(Some(seen))),
             Ok(None) => Outcome::Unknown("an object without its label".into()),
-            Err(status) if status.code() == Code::Aborted => Outcome::Answered(Answer::Stale),
-            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Answer::Gone),
+            Err(status) if status.code() == Code::Aborted => Outcome::Answered(Response::Stale),
+            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Response::Gone),
             Err(status) => failed(&status, true),
         }
     }
@@ -613,8 +612,8 @@ impl Client {
                 .map(|removed| removed.id)
         };
         match removed {
-            Ok(id) => Outcome::Answered(Answer::Done(id)),
-            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Answer::Gone),
+            Ok(id) => Outcome::Answered(Response::Done(id)),
+            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Response::Gone),
             Err(status) => failed(&status, true),
         }
     }
@@ -631,20 +630,20 @@ impl Shared {
 async fn within<T>(
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, Status> {
-    match tokio::time::timeout(PATIENCE, call).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+    match tokio::time::timeout(WAIT_TIMEOUT, call).await {
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded(
-            "the client has waited for long enough",
+            "the request timed out in the client",
         )),
     }
 }
 
-/// Whether something that failed is certainly not done.
+/// Classifies an error as certainly not executed or of unknown outcome.
 fn failed(status: &Status, write: bool) -> Outcome {
     let why = format!("{:?}: {}", status.code(), status.message());
-    // What has no source was said by the manager itself; a lost connection says nothing.
-    let said = std::error::Error::source(status).is_none();
-    let refusal = matches!(
+    // A status without a source came from the manager; a transport error proves nothing.
+    let from_server = std::error::Error::source(status).is_none();
+    let rejected = matches!(
         status.code(),
         Code::Unavailable
             | Code::FailedPrecondition
@@ -653,7 +652,7 @@ fn failed(status: &Status, write: bool) -> Outcome {
             | Code::ResourceExhausted
             | Code::InvalidArgument
     );
-    if !write || (said && refusal) || never_sent(status) {
+    if !write || (from_server && rejected) || never_sent(status) {
         Outcome::Refused(why)
     } else {
         Outcome::Unknown(why)
@@ -713,15 +712,15 @@ fn version(meta: Option<&Meta>) -> u64 {
         .map_or(0, |version| version.index)
 }
 
-fn seen(id: &str, meta: Option<&Meta>, annotations: Option<&Annotations>) -> Option<Seen> {
-    Some(Seen {
+fn seen(id: &str, meta: Option<&Meta>, annotations: Option<&Annotations>) -> Option<Observed> {
+    Some(Observed {
         value: annotations?.labels.get(LABEL)?.parse().ok()?,
         id: id.to_owned(),
         version: version(meta),
     })
 }
 
-fn network_seen(network: &Network) -> Option<Seen> {
+fn network_seen(network: &Network) -> Option<Observed> {
     let spec = network.spec.as_ref()?;
     seen(
         &network.id,
@@ -730,7 +729,7 @@ fn network_seen(network: &Network) -> Option<Seen> {
     )
 }
 
-fn service_seen(service: &Service) -> Option<Seen> {
+fn service_seen(service: &Service) -> Option<Observed> {
     let spec = service.spec.as_ref()?;
     seen(
         &service.id,
@@ -739,7 +738,7 @@ fn service_seen(service: &Service) -> Option<Seen> {
     )
 }
 
-fn node_seen(node: &Node) -> Option<Seen> {
+fn node_seen(node: &Node) -> Option<Observed> {
     let spec = node.spec.as_ref()?;
     seen(&node.id, node.meta.as_ref(), spec.annotations.as_ref())
 }

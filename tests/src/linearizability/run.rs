@@ -1,4 +1,4 @@
-//! One run: clients, faults, and the verdict over what the clients were answered.
+//! Drives one test run: starts the clients, injects faults and checks the recorded histories.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,29 +10,29 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::history::{ObjectHistory, Who};
+use super::history::{ObjectHistory, ClientId};
 use super::model;
 use super::nemesis::{ALL, Fault, Nemesis};
 use super::workload::{Client, Shared};
 use crate::cluster::busybox;
 use crate::lab::Lab;
-use crate::linearize::Verdict;
+use super::checker::Verdict;
 
-/// Histories in which a stale read is put, to see that it is found.
+/// Number of histories that get a stale read as a negative control.
 const CONTROLS: usize = 50;
 
-/// What a run is to be.
+/// Parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// At least so many operations.
+    /// Minimum number of operations.
     pub ops: u64,
     /// Clients, spread over the managers.
     pub clients: u16,
     /// How long each fault holds.
     pub hold: Duration,
-    /// What happens: all of it once in this order, then at random.
+    /// Faults to inject: each once in this order, then at random.
     pub faults: Vec<Fault>,
-    /// Decides what the clients do, and the order of faults after the first round.
+    /// Random seed for the clients and for the fault order after the first round.
     pub seed: u64,
 }
 
@@ -48,16 +48,16 @@ impl Default for Options {
     }
 }
 
-/// What came of it.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Summary {
-    /// Operations: answered, refused, of unknown outcome.
+    /// Operations with a definite response.
     pub answered: u64,
-    /// Not done because no manager could.
+    /// Operations that were certainly not executed, for example without a leader.
     pub refused: u64,
-    /// Perhaps done.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Time of the faults and the clients.
+    /// Duration of the workload.
     pub took: Duration,
     /// How often each fault happened.
     pub faults: BTreeMap<String, u32>,
@@ -67,11 +67,11 @@ pub struct Summary {
     pub objects: usize,
     /// Time of the check.
     pub checked: Duration,
-    /// Histories with a stale read put in, and how many of them were found.
+    /// Number of negative controls, and how many of them were detected.
     pub controls: (usize, usize),
     /// Why operations were refused or lost.
     pub reasons: BTreeMap<String, u64>,
-    /// What is not linearizable, for people to read.
+    /// Descriptions of the linearizability violations.
     pub violations: Vec<String>,
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Summary {
             };
             writeln!(f, "  {times}{event}: {:.2} s", gap.as_secs_f64())?;
         }
-        writeln!(f, "why not:")?;
+        writeln!(f, "reasons for failed operations:")?;
         for (reason, count) in &self.reasons {
             writeln!(f, "  {count:>7} {reason}")?;
         }
@@ -124,10 +124,10 @@ impl fmt::Display for Summary {
 }
 
 impl Summary {
-    /// The summary, if it is a good one.
+    /// Returns the summary if the run passed.
     ///
     /// # Errors
-    /// Something is not linearizable, or the check does not find what it has to.
+    /// Fails if a history is not linearizable or a negative control was missed.
     pub fn verdict(self) -> Result<Self> {
         if let Some(first) = self.violations.first() {
             bail!("{self}\n\n{first}");
@@ -139,10 +139,10 @@ impl Summary {
         Ok(self)
     }
 
-    /// The summary, if a bug was in the managers and it was found.
+    /// Returns the summary if a violation was found, as expected with an injected bug.
     ///
     /// # Errors
-    /// Everything is linearizable.
+    /// Fails if everything is linearizable.
     pub fn caught(self) -> Result<Self> {
         ensure!(!self.violations.is_empty(), "{self}");
         Ok(self)
@@ -152,7 +152,7 @@ impl Summary {
 /// Runs clients and faults against a cluster of which every host is a manager.
 ///
 /// # Errors
-/// The cluster does not get over a fault. What is not linearizable is in the summary.
+/// Fails if the cluster does not recover from a fault. Violations are recorded in the summary.
 pub fn run(lab: &mut Lab, options: &Options) -> Result<Summary> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -176,15 +176,15 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Summary> {
     let began = Instant::now();
     let clients: Vec<_> = (0..options.clients)
         .map(|client| {
-            let who = Who {
+            let client_id = ClientId {
                 client,
                 host: 1 + client % hosts,
             };
             let random = StdRng::seed_from_u64(options.seed.wrapping_add(u64::from(client)));
-            runtime.spawn(Client::new(who).run(shared.clone(), random))
+            runtime.spawn(Client::new(client_id).run(shared.clone(), random))
         })
         .collect();
-    let struck = strike(lab, &shared, options);
+    let injected = inject(lab, &shared, options);
     shared.stop();
     let worst = shared.worst();
     runtime.block_on(async {
@@ -194,17 +194,17 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Summary> {
         anyhow::Ok(())
     })?;
     let took = began.elapsed();
-    let faults = struck?;
-    lab.wait_ready(crate::cluster::PATIENCE)?;
-    // At every manager, after everything: what is lost now would never be noticed otherwise.
+    let faults = injected?;
+    lab.wait_ready(crate::cluster::WAIT_TIMEOUT)?;
+    // Finally read every object on every manager, to detect writes lost at the end of the run.
     let names: Vec<String> = shared.history.names();
     runtime.block_on(async {
         let reading = (1..=hosts).map(|host| {
-            let who = Who {
+            let client_id = ClientId {
                 client: options.clients + host,
                 host,
             };
-            shared.read_everything(who, &names)
+            shared.read_everything(client_id, &names)
         });
         futures::future::try_join_all(reading).await
     })?;
@@ -228,7 +228,7 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Summary> {
     Ok(summary)
 }
 
-fn strike(lab: &mut Lab, shared: &Shared, options: &Options) -> Result<BTreeMap<String, u32>> {
+fn inject(lab: &mut Lab, shared: &Shared, options: &Options) -> Result<BTreeMap<String, u32>> {
     let mut random = StdRng::seed_from_u64(options.seed);
     let mut nemesis = Nemesis::new(lab, shared, options.hold);
     let mut faults = BTreeMap::new();
@@ -244,7 +244,7 @@ fn strike(lab: &mut Lab, shared: &Shared, options: &Options) -> Result<BTreeMap<
         };
         match next {
             Some(fault) => {
-                nemesis.strike(*fault)?;
+                nemesis.inject(*fault)?;
                 *faults.entry(fault.to_string()).or_default() += 1;
                 eprintln!("{total:>8} operations  {fault}");
             }
@@ -258,7 +258,7 @@ fn strike(lab: &mut Lab, shared: &Shared, options: &Options) -> Result<BTreeMap<
         }
         ensure!(
             stuck.elapsed() < Duration::from_secs(120),
-            "the clients stand still"
+            "the clients have made no progress for 120 s"
         );
     }
 }
@@ -272,7 +272,7 @@ fn judge(objects: &BTreeMap<String, ObjectHistory>, summary: &mut Summary) {
                 history.records.len()
             )),
             Verdict::Violation => {
-                let shown: Vec<String> = model::smallest(history)
+                let shown: Vec<String> = model::minimize(history)
                     .iter()
                     .map(ToString::to_string)
                     .collect();

@@ -1,8 +1,7 @@
-//! Breaks one thing of a running cluster after another, and repairs it.
+//! Injects faults into a running cluster, one at a time, and heals them.
 //!
-//! Each fault holds for a while and is then healed; the next one comes when every
-//! manager is there again and a write has been acknowledged. Faults never take more
-//! than a minority at once, except that a leader may be cut off from all others.
+//! The next fault starts once all managers are back and a write has been acknowledged. No fault
+//! disables more than a minority of the managers.
 
 use std::fmt;
 use std::fs;
@@ -11,44 +10,44 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use super::workload::Shared;
-use crate::cluster::PATIENCE;
+use crate::cluster::WAIT_TIMEOUT;
 use crate::lab::{Lab, host_dir, wait_until};
 
-/// What can happen.
+/// A fault that can be injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL, then started again.
     Kill(Victim),
     /// SIGSTOP, then SIGCONT.
     Pause(Victim),
-    /// No packet between it and any other, both ways.
+    /// Drops all packets to and from the victim.
     Cut(Victim),
-    /// It hears all others, and is heard by none.
-    Mute(Victim),
-    /// It is heard by all others, and hears none.
-    Deafen(Victim),
+    /// Drops all packets from the victim.
+    DropOutbound(Victim),
+    /// Drops all packets to the victim.
+    DropInbound(Victim),
     /// A tenth of its packets is lost.
     Loss(Victim),
     /// Each sync takes 300 ms longer.
     SlowDisk(Victim),
-    /// No space left on its disk: it ends by itself.
+    /// Fills a follower's disk, which makes its swarmd exit.
     FullDisk,
     /// One clock is ahead, another behind.
     Skew,
-    /// A manager becomes a worker, and once it knows, a manager again.
+    /// Demotes a manager, waits until it has become a worker, then promotes it.
     Demote,
-    /// A manager becomes a worker, and a manager again, whether or not it has noticed.
+    /// Demotes and promotes a manager without waiting for it to notice the demotion.
     DemoteBriefly,
     /// A manager loses its disk, is removed, and joins as a new one.
     Wipe,
 }
 
-/// Whom it happens to.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// Whoever leads.
+    /// The current leader.
     Leader,
-    /// Somebody else.
+    /// Any other manager.
     Follower,
 }
 
@@ -58,8 +57,8 @@ impl fmt::Display for Fault {
             Self::Kill(victim) => ("kill -9", victim),
             Self::Pause(victim) => ("pause", victim),
             Self::Cut(victim) => ("cut off", victim),
-            Self::Mute(victim) => ("mute", victim),
-            Self::Deafen(victim) => ("deafen", victim),
+            Self::DropOutbound(victim) => ("mute", victim),
+            Self::DropInbound(victim) => ("deafen", victim),
             Self::Loss(victim) => ("10% loss at", victim),
             Self::SlowDisk(victim) => ("slow disk of", victim),
             Self::FullDisk => return f.write_str("full disk of follower"),
@@ -84,8 +83,8 @@ pub const ALL: &[Fault] = &[
     Fault::SlowDisk(Victim::Leader),
     Fault::Demote,
     Fault::DemoteBriefly,
-    Fault::Mute(Victim::Leader),
-    Fault::Deafen(Victim::Leader),
+    Fault::DropOutbound(Victim::Leader),
+    Fault::DropInbound(Victim::Leader),
     Fault::FullDisk,
     Fault::Skew,
     Fault::Wipe,
@@ -93,12 +92,12 @@ pub const ALL: &[Fault] = &[
     Fault::Kill(Victim::Follower),
     Fault::Pause(Victim::Follower),
     Fault::Cut(Victim::Follower),
-    Fault::Mute(Victim::Follower),
-    Fault::Deafen(Victim::Follower),
+    Fault::DropOutbound(Victim::Follower),
+    Fault::DropInbound(Victim::Follower),
     Fault::SlowDisk(Victim::Follower),
 ];
 
-/// The one that breaks things.
+/// The fault injector.
 pub struct Nemesis<'a> {
     lab: &'a mut Lab,
     shared: &'a Shared,
@@ -107,25 +106,25 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// Faults of `lab`, each for `hold`.
+    /// Creates an injector whose faults each last for `hold`.
     pub fn new(lab: &'a mut Lab, shared: &'a Shared, hold: Duration) -> Self {
         Self { lab, shared, hold }
     }
 
-    /// Lets it happen, repairs it, and returns when the cluster is whole again.
+    /// Injects a fault, heals it, and waits for the cluster to recover.
     ///
     /// # Errors
-    /// The cluster did not get over it, or a verb of the lab failed.
-    pub fn strike(&mut self, fault: Fault) -> Result<()> {
+    /// Fails if the cluster does not recover or a lab operation fails.
+    pub fn inject(&mut self, fault: Fault) -> Result<()> {
         self.shared.event(&fault.to_string());
-        let struck = self.happen(fault);
+        let injected = self.apply(fault);
         self.lab.heal()?;
-        struck.with_context(|| format!("while this happened: {fault}"))?;
+        injected.with_context(|| format!("while injecting fault: {fault}"))?;
         self.recovered()
-            .with_context(|| format!("after this was repaired: {fault}"))
+            .with_context(|| format!("while recovering from fault: {fault}"))
     }
 
-    fn happen(&mut self, fault: Fault) -> Result<()> {
+    fn apply(&mut self, fault: Fault) -> Result<()> {
         match fault {
             Fault::Kill(victim) => {
                 let host = self.find(victim)?;
@@ -140,10 +139,10 @@ impl<'a> Nemesis<'a> {
                 self.lab.resume(&host)
             }
             Fault::Cut(victim) => self.towards(victim, |lab, host, other| lab.cut(host, other)),
-            Fault::Mute(victim) => {
+            Fault::DropOutbound(victim) => {
                 self.towards(victim, |lab, host, other| lab.cut_one_way(host, other))
             }
-            Fault::Deafen(victim) => {
+            Fault::DropInbound(victim) => {
                 self.towards(victim, |lab, host, other| lab.cut_one_way(other, host))
             }
             Fault::Loss(victim) => {
@@ -161,7 +160,7 @@ impl<'a> Nemesis<'a> {
             Fault::FullDisk => {
                 let host = self.find(Victim::Follower)?;
                 self.lab.full_disk(&host)?;
-                wait_until(PATIENCE, "the manager without space ends itself", || {
+                wait_until(WAIT_TIMEOUT, "the manager with the full disk exits", || {
                     Ok(self.lab.swarmd(&host).is_err().then_some(()))
                 })?;
                 self.lab.heal()?;
@@ -180,9 +179,9 @@ impl<'a> Nemesis<'a> {
                 self.lab.swarm(&other, &["node", "demote", &host])?;
                 self.wait_manager(&other, &host, false)?;
                 if fault == Fault::Demote {
-                    wait_until(PATIENCE, "the demoted manager knows it", || {
-                        let asked = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
-                        Ok((self.lab.swarm(&host, &asked)?.trim() == "false").then_some(()))
+                    wait_until(WAIT_TIMEOUT, "the demoted manager has become a worker", || {
+                        let args = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
+                        Ok((self.lab.swarm(&host, &args)?.trim() == "false").then_some(()))
                     })?;
                 }
                 self.hold();
@@ -227,19 +226,19 @@ impl<'a> Nemesis<'a> {
         Ok(())
     }
 
-    /// The pace of the faults, not a wait for their effect.
+    /// Keeps the fault active for the configured duration.
     fn hold(&self) {
         std::thread::sleep(self.hold);
     }
 
-    /// Every manager is there and in agreement, and writes are acknowledged.
+    /// Waits until a write is acknowledged and all nodes are Ready.
     fn recovered(&self) -> Result<()> {
         let healed = Instant::now();
         self.shared.event("recovery");
-        wait_until(PATIENCE, "a write is acknowledged", || {
+        wait_until(WAIT_TIMEOUT, "a write is acknowledged", || {
             Ok((self.shared.last_write() > healed).then_some(()))
         })?;
-        self.lab.wait_ready(PATIENCE)?;
+        self.lab.wait_ready(WAIT_TIMEOUT)?;
         self.shared.event("nothing");
         Ok(())
     }
@@ -252,21 +251,21 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// The last host: the clients use no labels of it.
+    /// Returns the last host, whose node labels the clients do not use.
     fn last(&self) -> Result<String> {
         self.lab.hosts().pop().context("a lab has hosts")
     }
 
-    /// Another manager than `host`, which does not stop being one.
+    /// Returns the first manager other than `host`.
     fn other(&self, host: &str) -> Result<String> {
         let other = self.lab.hosts().into_iter().find(|other| other != host);
         other.context("a cluster of more than one")
     }
 
-    fn wait_manager(&self, asked: &str, host: &str, manager: bool) -> Result<()> {
-        wait_until(PATIENCE, &format!("{host} is a manager: {manager}"), || {
+    fn wait_manager(&self, via: &str, host: &str, manager: bool) -> Result<()> {
+        wait_until(WAIT_TIMEOUT, &format!("{host} is a manager: {manager}"), || {
             let listing = self.lab.swarm(
-                asked,
+                via,
                 &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
             )?;
             let listed = listing
@@ -277,12 +276,12 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-/// The host that leads, asked of all until one knows.
+/// Returns the leader's host name, querying each host in turn.
 ///
 /// # Errors
-/// Nobody knows one within a minute.
+/// Fails if no host reports a leader within a minute.
 pub fn leader(lab: &Lab) -> Result<String> {
-    wait_until(PATIENCE, "there is a leader", || {
+    wait_until(WAIT_TIMEOUT, "there is a leader", || {
         for host in lab.hosts() {
             let output = lab.run(
                 &host,

@@ -1,0 +1,35 @@
+//! Bug injection for real processes: requires a `swarmd` built with the `museum` feature.
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::lab::bin_dir;
+
+/// Marker string in binaries that support bug injection; must match `MARK` in `swarm_proto`.
+pub const MARK: &str = "swarm-museum: known bugs can be put back";
+/// Environment variable that names the bug to inject; must match `VARIABLE` in `swarm_proto`.
+const VARIABLE: &str = "SWARM_MUSEUM";
+
+/// Whether the binary `name` under test contains `text`.
+///
+/// # Errors
+/// Fails if the binary cannot be read.
+pub fn program_has(name: &str, text: &str) -> Result<bool> {
+    let path = bin_dir()?.join(name);
+    let program = std::fs::read(&path).with_context(|| path.display().to_string())?;
+    let mut places = program.windows(text.len());
+    Ok(places.any(|place| place == text.as_bytes()))
+}
+
+/// Injects `bug` into every `swarmd` started later. Must be called before any thread is started.
+///
+/// # Errors
+/// Fails if `swarmd` was built without the `museum` feature.
+pub fn inject(bug: &str) -> Result<()> {
+    ensure!(
+        program_has("swarmd", MARK)?,
+        "this swarmd does not support bug injection: build it with `--features museum`, or use tests/fire"
+    );
+    // SAFETY: no other thread exists yet to read or write the environment.
+    unsafe { std::env::set_var(VARIABLE, bug) };
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! Creates the lab's switch, registry, DNS server and hosts, and forms the cluster.
+
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::processes::{enter, hold, reap_later};
+use super::{
+    Host, IMAGE_DIR, INTERRUPTED, Lab, LabConfig, REGISTRY, SUBNET, cgroup, host_dir, lab_dir,
+    wait_until,
+};
+
+impl Lab {
+    pub(super) fn build(&mut self, config: &LabConfig) -> Result<()> {
+        self.switch = hold("switch", &[])?;
+        self.save()?;
+        self.in_switch(
+            "ip link set lo up && ip link add br0 type bridge && ip link set br0 up \
+             && ip addr add 172.30.99.254/24 dev br0",
+        )?;
+        self.start_dns()?;
+        self.start_registry()?;
+        for number in 1..=config.hosts {
+            ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+            self.add_host(number)?;
+        }
+        let names: Vec<String> = self.hosts();
+        let begin = Instant::now();
+        for name in &names {
+            self.start(name)?;
+        }
+        if !config.form {
+            return Ok(());
+        }
+        let first = &names[0];
+        let addr = self.addr(first)?.to_owned();
+        self.swarm(first, &["init", "--advertise-addr", &addr])?;
+        for (number, name) in names.iter().enumerate().skip(1) {
+            let role = if number < config.managers {
+                "manager"
+            } else {
+                "worker"
+            };
+            let token = self.swarm(first, &["join-token", "-q", role])?;
+            self.swarm(
+                name,
+                &["join", "--token", token.trim(), &format!("{addr}:2377")],
+            )?;
+        }
+        self.wait_ready(Duration::from_secs(60))?;
+        self.formed_in = Some(begin.elapsed());
+        Ok(())
+    }
+
+    fn add_host(&mut self, number: usize) -> Result<()> {
+        let name = format!("h{number}");
+        let addr = format!("{SUBNET}.{number}");
+        let dir = host_dir(&name);
+        let mut binds = Vec::new();
+        for (own, place) in [
+            ("run", "/run/swarm"),
+            ("lib", "/var/lib/swarm"),
+            ("etc", "/etc/swarm"),
+            // For `ip netns` on a host: it names namespaces by files there.
+            ("netns", "/run/netns"),
+        ] {
+            fs::create_dir_all(dir.join(own))?;
+            // Mount points; empty directories of the machine itself.
+            fs::create_dir_all(place)?;
+            binds.push((dir.join(own), PathBuf::from(place)));
+        }
+        let mirror = match self.short_names {
+            true => format!("registry-mirrors = [\"http://{REGISTRY}\"]\n"),
+            false => String::new(),
+        };
+        fs::write(
+            dir.join("etc/swarmd.toml"),
+            format!(
+                "insecure-registries = [\"{REGISTRY}\"]\n{mirror}cgroup-parent = \"{}\"\n",
+                cgroup(&name)
+            ),
+        )?;
+        fs::write(
+            dir.join("resolv.conf"),
+            format!("nameserver {SUBNET}.254\n"),
+        )?;
+        binds.push((dir.join("resolv.conf"), PathBuf::from("/etc/resolv.conf")));
+        let holder = hold(&name, &binds)?;
+        self.hosts.insert(
+            name.clone(),
+            Host {
+                holder,
+                swarmd: None,
+                addr: addr.clone(),
+                bin_dir: None,
+            },
+        );
+        self.save()?;
+        self.in_switch(&format!(
+            "ip link add {name} type veth peer name eth0 netns {holder} && \
+             ip link set {name} master br0 up"
+        ))?;
+        let script = format!(
+            "ip link set lo up && ip link set eth0 up && ip addr add {addr}/24 dev eth0 && \
+             ip route add default via {SUBNET}.254"
+        );
+        let output = self.run(&name, &["sh", "-c", &script])?;
+        ensure!(
+            output.status.success(),
+            "setting up {name}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(())
+    }
+
+    /// Starts the registry, and waits until it responds.
+    ///
+    /// # Errors
+    /// Fails if the registry cannot be started or does not respond.
+    pub fn start_registry(&self) -> Result<()> {
+        let config = lab_dir().join("registry.yml");
+        fs::write(
+            &config,
+            format!(
+                "version: 0.1\nlog: {{level: warn}}\n\
+                 storage: {{filesystem: {{rootdirectory: {IMAGE_DIR}/registry}}}}\n\
+                 http: {{addr: {REGISTRY}}}\n"
+            ),
+        )?;
+        self.spawn_on_switch("docker-registry", &["serve", &config.to_string_lossy()])?;
+        wait_until(Duration::from_secs(20), "the registry answers", || {
+            Ok(self
+                .in_switch(&format!("curl -sf -o /dev/null http://{REGISTRY}/v2/"))
+                .is_ok()
+                .then_some(()))
+        })
+    }
+
+    fn start_dns(&self) -> Result<()> {
+        // DNS server for names outside the cluster.
+        self.spawn_on_switch(
+            "dnsmasq",
+            &[
+                "--keep-in-foreground",
+                "--no-resolv",
+                "--no-hosts",
+                "--pid-file=",
+                "--user=root",
+                "--bind-interfaces",
+                "--listen-address=172.30.99.254",
+                "--address=/registry.lab/172.30.99.254",
+            ],
+        )
+    }
+
+    fn spawn_on_switch(&self, program: &str, args: &[&str]) -> Result<()> {
+        let log = fs::File::create(lab_dir().join(format!("{program}.log")))?;
+        let mut command = Command::new(program);
+        enter(&mut command, self.switch)?;
+        let path = std::env::var("PATH").unwrap_or_default();
+        command
+            .args(args)
+            .env("PATH", format!("/usr/sbin:/sbin:{path}"))
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        // SAFETY: setsid is async-signal-safe and touches no memory of the parent.
+        unsafe {
+            command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(Into::into));
+        }
+        let child = command
+            .spawn()
+            .with_context(|| format!("starting {program}; is its Debian package installed?"))?;
+        reap_later(child);
+        Ok(())
+    }
+}
