@@ -1,4 +1,4 @@
-//! Other people's clients of Docker's API, unmodified, at a node of ours. Each is driven by a script in `tests/clients`.
+//! Unmodified third-party clients of Docker's API, each driven by a script in `tests/clients`.
 
 mod archives;
 
@@ -7,20 +7,20 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{host_dir, wait_until};
 
 /// Where `tests/run` installs what these tests need.
 const INSTALLED: &str = "/var/cache/swarm-lab";
-/// A whole script, on a busy machine.
+/// Timeout of a whole script, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(400);
 
-/// Runs a script on a host whose `docker.sock` every client finds, to its end.
+/// Runs a client script on a new one-node cluster, with `DOCKER_HOST` set to its `docker.sock`.
 fn drive(program: &str, script: &str, arguments: &[&str]) -> Result<()> {
     drive_at("docker.sock", program, script, arguments)
 }
 
-/// The same at another socket of swarmd.
+/// Like [`drive`], for another socket of swarmd.
 fn drive_at(socket: &str, program: &str, script: &str, arguments: &[&str]) -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let script = format!("{}/clients/{script}", env!("CARGO_MANIFEST_DIR"));
@@ -44,27 +44,27 @@ fn drive_at(socket: &str, program: &str, script: &str, arguments: &[&str]) -> Re
     Ok(())
 }
 
-/// The `docker` command of a version, wherever it is installed.
+/// Returns the path of the `docker` CLI with this major version.
 fn docker(version: &str) -> Result<String> {
     let places = ["/usr/local/bin/docker", "/usr/bin/docker"].map(str::to_owned);
     let cached = format!("{INSTALLED}/docker-{version}/docker");
     let found = places.into_iter().chain([cached]).find(|place| {
-        let said = std::process::Command::new(place).arg("--version").output();
-        said.is_ok_and(|said| {
-            String::from_utf8_lossy(&said.stdout).starts_with(&format!("Docker version {version}."))
+        let printed = std::process::Command::new(place).arg("--version").output();
+        printed.is_ok_and(|printed| {
+            String::from_utf8_lossy(&printed.stdout).starts_with(&format!("Docker version {version}."))
         })
     });
     found.with_context(|| format!("no docker {version} is installed; tests/run installs it"))
 }
 
 #[test]
-fn docker_28_does_what_people_type() -> Result<()> {
+fn docker_28_cli_works() -> Result<()> {
     let docker = docker("28")?;
     drive("/usr/bin/python3", "docker_cli.py", &[&docker, &busybox()])
 }
 
 #[test]
-fn docker_20_does_what_people_type() -> Result<()> {
+fn docker_20_cli_works() -> Result<()> {
     let docker = docker("20")?;
     drive("/usr/bin/python3", "docker_cli.py", &[&docker, &busybox()])
 }
@@ -132,7 +132,7 @@ fn docker_stack_rm_removes_a_stack_whose_tasks_are_running() -> Result<()> {
     }
     let list = format!("{} ps -aq; ls netns", docker("28")?);
     for host in cluster.hosts() {
-        wait_until(PATIENCE, "no container or network is left", || {
+        wait_until(WAIT_TIMEOUT, "no container or network is left", || {
             let left = run(&host, &list)?;
             ensure!(left.is_empty(), "{host} has {left}");
             Ok(Some(()))
@@ -142,17 +142,17 @@ fn docker_stack_rm_removes_a_stack_whose_tasks_are_running() -> Result<()> {
 }
 
 #[test]
-fn docker_py_finds_an_engine() -> Result<()> {
+fn docker_py_works() -> Result<()> {
     let python = format!("{INSTALLED}/venv/bin/python");
     drive(&python, "docker_py.py", &[&busybox()])
 }
 
-/// The tests that docker-py's authors have written, as they are, at an engine of ours. Those that do not pass are listed with
-/// their reasons.
+/// Runs docker-py's own integration tests, unmodified. `cases/docker-py.txt` lists the expected
+/// failures with their reasons.
 #[test]
-fn docker_pys_own_tests_pass() -> Result<()> {
+fn docker_py_integration_suite_passes() -> Result<()> {
     let cluster = Cluster::unformed(1)?;
-    // What they run, which the lab's registry has not got under these names.
+    // The tests use these image names, which the lab's registry does not have.
     let script = format!(
         "export DOCKER_HOST=unix:///run/swarm/docker.sock; docker pull -q {image} && docker tag {image} alpine:3.10 && docker tag {image} alpine:latest",
         image = busybox()
@@ -188,21 +188,21 @@ fn docker_pys_own_tests_pass() -> Result<()> {
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    let failed = said.lines().filter_map(|line| {
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let failed = printed.lines().filter_map(|line| {
         let test = line.strip_prefix("FAILED ")?;
         test.split_whitespace().next()?.rsplit("::").next()
     });
     let failed: BTreeSet<&str> = failed.collect();
     let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(said.contains(" passed"), "{said}{errors}");
+    ensure!(printed.contains(" passed"), "{printed}{errors}");
     let unexpected: Vec<_> = failed.difference(&listed).collect();
-    ensure!(unexpected.is_empty(), "{unexpected:?}\n{said}");
+    ensure!(unexpected.is_empty(), "{unexpected:?}\n{printed}");
     Ok(())
 }
 
 #[test]
-fn dockerode_finds_an_engine() -> Result<()> {
+fn dockerode_works() -> Result<()> {
     drive("node", "dockerode.js", &[&busybox()])
 }
 
@@ -212,12 +212,12 @@ fn docker_compose_brings_a_project_up_and_down() -> Result<()> {
 }
 
 #[test]
-fn docker_compose_finds_the_cluster_to_be_one_engine() -> Result<()> {
+fn docker_compose_works_on_the_cluster_socket() -> Result<()> {
     let python = "/usr/bin/python3";
     drive_at("cluster.sock", python, "compose.py", &[&busybox()])
 }
 
 #[test]
-fn clients_that_do_not_read_or_are_half_closed_hold_up_nobody() -> Result<()> {
+fn stalled_and_half_closed_clients_block_no_other_client() -> Result<()> {
     drive("/usr/bin/python3", "stubborn.py", &[&busybox()])
 }

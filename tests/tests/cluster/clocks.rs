@@ -1,21 +1,23 @@
-//! Wall clocks that jump under a real cluster: leases do not know them, and certificates forgive or say what is wrong.
+//! Wall clock jumps: leases ignore them, and certificate checks tolerate or report them.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::wait_until;
 
+use crate::support::Commands as _;
+
 /// Waits until every node is Ready.
-fn all_ready(cluster: &Cluster, asked: &str) -> Result<()> {
-    wait_until(PATIENCE, "every node is Ready", || {
-        let listed = cluster.swarm(asked, &["node", "ls", "--format", "{{.Status}}"])?;
+fn all_ready(cluster: &Cluster, via: &str) -> Result<()> {
+    wait_until(WAIT_TIMEOUT, "every node is Ready", || {
+        let listed = cluster.cli(via, "node ls --format {{.Status}}")?;
         Ok(listed.lines().all(|status| status == "Ready").then_some(()))
     })
 }
 
 #[test]
-fn clocks_that_jump_by_hours_hold_up_nothing_and_end_nothing() -> Result<()> {
+fn clock_jumps_of_hours_delay_nothing_and_stop_no_task() -> Result<()> {
     let mut cluster = Cluster::up(4, 3)?;
     let image = busybox();
     let sleep = ["--replicas", "4", &image, "sleep", "1000000"];
@@ -32,44 +34,38 @@ fn clocks_that_jump_by_hours_hold_up_nothing_and_end_nothing() -> Result<()> {
     cluster.skew("h4", "-7h".parse()?)?;
     for host in ["h1", "h2", "h3"] {
         let name = format!("by-{host}");
-        cluster.swarm(host, &["network", "create", "--driver", "overlay", &name])?;
+        cluster.cli(host, &format!("network create --driver overlay {name}"))?;
     }
     let during = cluster.service("h1", "during", 4, &sleep)?;
     ensure!(cluster.wait_running("h1", "box", 4)? == before);
     let log = cluster.log(&leader)?;
     ensure!(
         !log[logged..].contains("NODE_STATE_DOWN"),
-        "a node was taken for dead when clocks jumped"
+        "a node was marked down when clocks jumped"
     );
-    // Certificates are not valid yet where it is yesterday: new connections are made all the same.
+    // Certificates are not valid yet on a node whose clock is behind, but it still connects.
     cluster.kill("h4")?;
     cluster.start("h4")?;
     all_ready(&cluster, "h1")?;
-    wait_until(PATIENCE, "h4 says that its clock is behind", || {
+    wait_until(WAIT_TIMEOUT, "h4 logs that its clock is behind", || {
         Ok(cluster
             .log("h4")?
             .contains("accepting a peer certificate that is not valid yet")
             .then_some(()))
     })?;
-    // A container fails while the leader's clock is ahead, which is right again before the next one is due.
+    // A container fails while the leader's clock is ahead. The clock is corrected before the
+    // restart is due.
     let victim = before
         .iter()
         .find(|task| task.node == "h4")
         .context("no task on h4")?;
     let kill = format!("kill -9 $(cat /run/swarm/runtime/{}/init.pid)", victim.id);
     cluster.host_sh("h4", &kill)?;
-    wait_until(PATIENCE, "the next one waits for the delay", || {
+    wait_until(WAIT_TIMEOUT, "the next one waits for the delay", || {
         let tasks = cluster.tasks("h1", "box")?;
-        let listed = cluster.swarm(
+        let listed = cluster.cli(
             "h1",
-            &[
-                "service",
-                "ps",
-                "box",
-                "--filter",
-                "desired-state=ready",
-                "-q",
-            ],
+            "service ps box --filter desired-state=ready -q",
         )?;
         Ok((tasks.len() == 3 && listed.lines().count() == 1).then_some(()))
     })?;
@@ -88,7 +84,7 @@ fn clocks_that_jump_by_hours_hold_up_nothing_and_end_nothing() -> Result<()> {
 }
 
 #[test]
-fn a_clock_beyond_the_end_of_certificates_is_named_and_healed() -> Result<()> {
+fn clock_past_certificate_expiry_is_reported_and_recovered_from() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     let pinned = ["--constraint", "node.hostname==h2"];
     let image = busybox();
@@ -97,18 +93,18 @@ fn a_clock_beyond_the_end_of_certificates_is_named_and_healed() -> Result<()> {
     let container = "ls /var/lib/swarm/runtime/containers";
     let before = cluster.host_sh("h2", container)?;
 
-    // A worker's: it reaches nobody, says why, and keeps what runs.
+    // A worker's clock: it reaches no manager, logs why, and keeps its containers.
     cluster.skew("h2", "+2400h".parse()?)?;
     cluster.kill("h2")?;
     cluster.start("h2")?;
-    wait_until(PATIENCE, "h2 says that certificates have expired", || {
+    wait_until(WAIT_TIMEOUT, "h2 logs that certificates have expired", || {
         let log = cluster.log("h2")?;
         Ok(
             (log.contains("certificate expired") && log.contains("certificate not renewed"))
                 .then_some(()),
         )
     })?;
-    wait_until(PATIENCE, "h2 is Down", || {
+    wait_until(WAIT_TIMEOUT, "h2 is Down", || {
         Ok((cluster.status_of("h1", "h2")? == "Down").then_some(()))
     })?;
     ensure!(cluster.host_sh("h2", container)? == before);
@@ -116,19 +112,19 @@ fn a_clock_beyond_the_end_of_certificates_is_named_and_healed() -> Result<()> {
     all_ready(&cluster, "h1")?;
     cluster.wait_running("h1", "box", 1)?;
 
-    // The only manager's: nobody reaches it, it says whom it refuses, and its API still answers at home.
+    // The only manager's clock: it rejects all nodes and logs why, but its local API still works.
     cluster.skew("h1", "+2400h".parse()?)?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
-    wait_until(PATIENCE, "h1 says that certificates have expired", || {
+    wait_until(WAIT_TIMEOUT, "h1 logs that certificates have expired", || {
         Ok(cluster
             .log("h1")?
             .contains("certificate expired")
             .then_some(()))
     })?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &["network", "create", "--driver", "overlay", "meanwhile"],
+        "network create --driver overlay meanwhile",
     )?;
     cluster.heal()?;
     all_ready(&cluster, "h1")?;

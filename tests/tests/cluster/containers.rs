@@ -1,39 +1,28 @@
-//! Containers in good and bad days: ends, hangs, floods, limits, updates.
+//! The life cycle of tasks' containers: updates, exits, hangs, log floods and limits.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
+
+use crate::support::Commands as _;
 
 #[test]
 fn an_update_replaces_every_task_and_keeps_the_slots() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    let before = cluster.service(
+    let before = cluster.create_service(
         "h1",
         "web",
         3,
-        &[
-            "--replicas",
-            "3",
-            "--env",
-            "COLOR=red",
-            "--stop-grace-period",
-            "1s",
-            "--update-parallelism",
-            "2",
-            "--update-monitor",
-            "500ms",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &format!("--replicas 3 --env COLOR=red --stop-grace-period 1s --update-parallelism 2 \
+         --update-monitor 500ms {} sleep 1000000", busybox()),
     )?;
-    let said = cluster.swarm(
+    let output = cluster.cli(
         "h1",
-        &["service", "update", "--env-add", "COLOR=blue", "web"],
+        "service update --env-add COLOR=blue web",
     )?;
-    ensure!(said.contains("converged"), "{said}");
+    ensure!(output.contains("converged"), "{output}");
     let after = cluster.wait_running("h1", "web", 3)?;
     ensure!(
         before
@@ -52,67 +41,45 @@ fn an_update_replaces_every_task_and_keeps_the_slots() -> Result<()> {
         let color = cluster.sh(&task.node, &task.name, "echo $COLOR")?;
         ensure!(color.trim() == "blue", "{} has {color}", task.name);
     }
-    // A label is no reason to replace anything.
-    cluster.swarm(
+    // A service label replaces no task.
+    cluster.cli(
         "h1",
-        &["service", "update", "--detach", "--label-add", "a=b", "web"],
+        "service update --detach --label-add a=b web",
     )?;
     ensure!(cluster.wait_running("h1", "web", 3)? == after);
     Ok(())
 }
 
 #[test]
-fn a_container_that_ends_at_once_is_restarted_with_back_off() -> Result<()> {
+fn container_that_exits_at_once_is_restarted_with_backoff() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &[
-            "service",
-            "create",
-            "--detach",
-            "--name",
-            "ends",
-            "--restart-delay",
-            "100ms",
-            &busybox(),
-            "sh",
-            "-c",
-            "exit 3",
-        ],
+        &format!("service create --detach --name ends --restart-delay 100ms {} sh -c 'exit 3'", busybox()),
     )?;
-    wait_until(PATIENCE, "it was restarted and says why", || {
-        let text = cluster.swarm("h1", &["service", "ps", "--no-trunc", "ends"])?;
+    wait_until(WAIT_TIMEOUT, "the task was restarted and reports its exit code", || {
+        let text = cluster.cli("h1", "service ps --no-trunc ends")?;
         Ok((text.matches("non-zero exit (3)").count() >= 3).then_some(()))
     })?;
     // History is bounded.
-    wait_until(PATIENCE, "old tasks are forgotten", || {
-        let text = cluster.swarm("h1", &["service", "ps", "-q", "ends"])?;
+    wait_until(WAIT_TIMEOUT, "old tasks are pruned", || {
+        let text = cluster.cli("h1", "service ps -q ends")?;
         Ok((text.lines().count() <= 6).then_some(()))
     })?;
-    // And "none" means none.
-    cluster.swarm(
+    // The restart condition "none" never restarts.
+    cluster.cli(
         "h1",
-        &[
-            "service",
-            "create",
-            "--detach",
-            "--name",
-            "once",
-            "--restart-condition",
-            "none",
-            &busybox(),
-            "true",
-        ],
+        &format!("service create --detach --name once --restart-condition none {} true", busybox()),
     )?;
-    wait_until(PATIENCE, "it is complete", || {
+    wait_until(WAIT_TIMEOUT, "it is complete", || {
         Ok(cluster
-            .swarm("h1", &["service", "ps", "once"])?
+            .cli("h1", "service ps once")?
             .contains("Complete")
             .then_some(()))
     })?;
     ensure!(
         cluster
-            .swarm("h1", &["service", "ps", "-q", "once"])?
+            .cli("h1", "service ps -q once")?
             .lines()
             .count()
             == 1
@@ -123,22 +90,15 @@ fn a_container_that_ends_at_once_is_restarted_with_back_off() -> Result<()> {
 #[test]
 fn a_container_that_ignores_its_stop_signal_is_killed_after_the_grace_period() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "stubborn",
         1,
-        &[
-            "--stop-grace-period",
-            "1s",
-            &busybox(),
-            "sh",
-            "-c",
-            "trap '' TERM; while :; do sleep 1; done",
-        ],
+        &format!("--stop-grace-period 1s {} sh -c \"trap '' TERM; while :; do sleep 1; done\"", busybox()),
     )?;
     let start = Instant::now();
-    cluster.swarm("h1", &["service", "rm", "stubborn"])?;
-    wait_until(PATIENCE, "it is gone", || {
+    cluster.cli("h1", "service rm stubborn")?;
+    wait_until(WAIT_TIMEOUT, "it is gone", || {
         Ok((cluster
             .host_sh("h1", "ls /run/swarm/netns 2>/dev/null | wc -l")?
             .trim()
@@ -154,12 +114,13 @@ fn a_container_that_ignores_its_stop_signal_is_killed_after_the_grace_period() -
 }
 
 #[test]
-fn a_flood_of_output_is_bounded_and_the_end_of_it_readable() -> Result<()> {
+fn log_flood_is_bounded_and_its_tail_is_readable() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.service("h1", "loud", 1, &[&busybox(), "sh", "-c", "yes 0123456789012345678901234567890123456789 | head -c 80000000; echo the-end; sleep 1000000"])?;
-    wait_until(PATIENCE, "the end of the output is there", || {
+    cluster.create_service("h1", "loud", 1, &format!("{} sh \
+         -c 'yes 0123456789012345678901234567890123456789 | head -c 80000000; echo the-end; sleep 1000000'", busybox()))?;
+    wait_until(WAIT_TIMEOUT, "the end of the output is there", || {
         Ok(cluster
-            .swarm("h1", &["logs", "--tail", "1", "loud.1"])?
+            .cli("h1", "logs --tail 1 loud.1")?
             .contains("the-end")
             .then_some(()))
     })?;
@@ -172,35 +133,15 @@ fn a_flood_of_output_is_bounded_and_the_end_of_it_readable() -> Result<()> {
 }
 
 #[test]
-fn limits_environment_user_and_read_only_root_hold() -> Result<()> {
+fn limits_environment_user_and_read_only_root_are_applied() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "box",
         1,
-        &[
-            "--limit-memory",
-            "64M",
-            "--limit-cpu",
-            "0.5",
-            "--user",
-            "nobody",
-            "--workdir",
-            "/tmp",
-            "--hostname",
-            "boxed",
-            "--read-only",
-            "--mount",
-            "type=tmpfs,target=/scratch",
-            "--env",
-            "A=b c",
-            "--cap-drop",
-            "ALL",
-            "--init",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &format!("--limit-memory 64M --limit-cpu 0.5 --user nobody --workdir /tmp --hostname boxed \
+         --read-only --mount type=tmpfs,target=/scratch --env 'A=b c' --cap-drop ALL \
+         --init {} sleep 1000000", busybox()),
     )?;
     ensure!(
         cluster.sh("h1", "box.1", "id -u; pwd; hostname; echo $A")? == "65534\n/tmp\nboxed\nb c\n"
@@ -217,92 +158,36 @@ fn limits_environment_user_and_read_only_root_hold() -> Result<()> {
         first.trim() != "sleep",
         "with --init, process 1 is the init, not {first}"
     );
-    // Beyond the memory limit: killed, and it says so.
-    cluster.swarm(
+    // A task that exceeds its memory limit is killed, and reports it.
+    cluster.cli(
         "h1",
-        &[
-            "service",
-            "create",
-            "--detach",
-            "--name",
-            "greedy",
-            "--restart-condition",
-            "none",
-            "--limit-memory",
-            "16M",
-            &busybox(),
-            "sh",
-            "-c",
-            "tail /dev/zero",
-        ],
+        &format!("service create --detach --name greedy --restart-condition none \
+         --limit-memory 16M {} sh -c 'tail /dev/zero'", busybox()),
     )?;
-    wait_until(PATIENCE, "the greedy task was killed", || {
+    wait_until(WAIT_TIMEOUT, "the greedy task was killed", || {
         Ok(cluster
-            .swarm("h1", &["service", "ps", "--no-trunc", "greedy"])?
+            .cli("h1", "service ps --no-trunc greedy")?
             .contains("137")
             .then_some(()))
     })
     .with_context(|| {
         cluster
-            .swarm("h1", &["service", "ps", "--no-trunc", "greedy"])
+            .cli("h1", "service ps --no-trunc greedy")
             .unwrap_or_default()
     })
 }
 
 #[test]
-fn exec_passes_input_output_and_exit_status() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    cluster.service("h1", "box", 1, &[&busybox(), "sleep", "1000000"])?;
-    let output = cluster.run(
-        "h1",
-        &[
-            "swarm",
-            "exec",
-            "box.1",
-            "sh",
-            "-c",
-            "echo out; echo err >&2; exit 5",
-        ],
-    )?;
-    ensure!(output.status.code() == Some(5), "{}", output.status);
-    ensure!(
-        output.stdout == b"out\n" && output.stderr == b"err\n",
-        "{output:?}"
-    );
-    let piped = cluster.host_sh("h1", "printf 'a\\nb\\n' | swarm exec -i box.1 wc -l")?;
-    ensure!(piped.trim() == "2", "{piped}");
-    let tty = cluster.host_sh(
-        "h1",
-        "script -qec 'swarm exec -it box.1 tty' /dev/null </dev/null",
-    )?;
-    ensure!(
-        tty.contains("/dev/pts/") || tty.contains("/dev/console"),
-        "{tty}"
-    );
-    Ok(())
-}
-
-#[test]
-fn a_host_port_is_reachable_and_given_once_per_node() -> Result<()> {
+fn host_port_is_reachable_and_allocated_once_per_node() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.service(
+    // The health check keeps a task from counting as running before it responds.
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--replicas",
-            "2",
-            "--publish",
-            "mode=host,published=8080,target=80",
-            "--publish",
-            "mode=host,published=127.0.0.1:8081,target=80",
-            // It runs when it answers.
-            "--health-cmd",
-            "wget -qO- http://127.0.0.1",
-            "--health-interval",
-            "100ms",
-            &nginx(),
-        ],
+        &format!("--replicas 2 --publish mode=host,published=8080,target=80 \
+         --publish mode=host,published=127.0.0.1:8081,target=80 \
+         --health-cmd 'wget -qO- http://127.0.0.1' --health-interval 100ms {}", nginx()),
     )?;
     for addr in ["172.30.99.1", "172.30.99.2"] {
         for host in ["h1", "h2"] {
@@ -317,36 +202,30 @@ fn a_host_port_is_reachable_and_given_once_per_node() -> Result<()> {
         "curl -s -m 5 http://172.30.99.1:8081/ || echo refused",
     )?;
     ensure!(outside.trim() == "refused", "{outside}");
-    // A third task finds no node with the port free, and says so.
-    cluster.swarm("h1", &["service", "scale", "--detach", "web=3"])?;
-    wait_until(PATIENCE, "the third task says why it waits", || {
-        let text = cluster.swarm("h1", &["service", "ps", "--no-trunc", "web"])?;
+    // A third task finds no node with the port free, and reports it.
+    cluster.cli("h1", "service scale --detach web=3")?;
+    wait_until(WAIT_TIMEOUT, "the third task reports why it is pending", || {
+        let text = cluster.cli("h1", "service ps --no-trunc web")?;
         Ok(text
             .contains("no suitable node (host port 8080 in use on 2 nodes)")
             .then_some(()))
     })
     .with_context(|| {
         cluster
-            .swarm("h1", &["service", "ps", "--no-trunc", "web"])
+            .cli("h1", "service ps --no-trunc web")
             .unwrap_or_default()
     })
 }
 
 #[test]
-fn containers_go_on_when_every_process_of_the_node_is_killed_in_turn() -> Result<()> {
+fn containers_survive_killing_each_process_of_the_node() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.create_service(
         "h1",
         "web",
         1,
-        &[
-            "--network",
-            "net",
-            "--constraint",
-            "node.hostname==h2",
-            &nginx(),
-        ],
+        &format!("--network net --constraint node.hostname==h2 {}", nginx()),
     )?;
     cluster.client("h1", "client", "h2", "net")?;
     let before = (
@@ -357,9 +236,9 @@ fn containers_go_on_when_every_process_of_the_node_is_killed_in_turn() -> Result
         cluster.kill("h2")?;
         cluster.start("h2")?;
     }
-    // The name server dies: it is started again.
+    // The DNS server is restarted after it is killed.
     cluster.host_sh("h2", "kill -9 $(pgrep -f '[s]warmd names' | while read p; do [ \"$(readlink /proc/$p/ns/mnt)\" = \"$(readlink /proc/self/ns/mnt)\" ] && echo $p; done)")?;
-    wait_until(PATIENCE, "names are answered again", || {
+    wait_until(WAIT_TIMEOUT, "DNS works again", || {
         Ok(cluster
             .sh("h2", "client.1", "timeout 2 wget -qO- http://web")
             .is_ok()
@@ -370,16 +249,16 @@ fn containers_go_on_when_every_process_of_the_node_is_killed_in_turn() -> Result
         cluster.wait_running("h1", "client", 1)?,
     );
     ensure!(before == after, "{before:?} {after:?}");
-    // A shim dies: its container goes on, and is followed by its process alone.
+    // When a shim is killed, its container keeps running and is tracked by its process.
     cluster.host_sh(
         "h2",
         &format!("kill -9 $(pgrep -f '[s]him.*{}')", after.0[0].id),
     )?;
     cluster.sh("h2", "client.1", "wget -qO- http://web")?;
     ensure!(cluster.wait_running("h1", "web", 1)? == after.0);
-    // Only with its process the task ends, and is replaced.
+    // The task ends, and is replaced, only when its process exits.
     cluster.host_sh("h2", "kill -9 $(pgrep -f '[n]ginx: master')")?;
-    wait_until(PATIENCE, "the task is replaced", || {
+    wait_until(WAIT_TIMEOUT, "the task is replaced", || {
         let tasks = cluster.tasks("h1", "web")?;
         Ok(
             (tasks.len() == 1 && tasks[0].id != after.0[0].id && tasks[0].state == "Running")
@@ -389,14 +268,14 @@ fn containers_go_on_when_every_process_of_the_node_is_killed_in_turn() -> Result
 }
 
 #[test]
-fn other_users_of_a_node_can_read_nothing_of_its_containers() -> Result<()> {
+fn other_users_of_a_node_cannot_read_container_files() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let script = "echo secret; echo secret > /tmp/file; exec sleep 1000000";
     let mut arguments = vec!["--env", "WORD=secret", "--user", "1234:1234"];
     let image = busybox();
     arguments.extend([image.as_str(), "sh", "-c", script]);
     cluster.service("h1", "hidden", 1, &arguments)?;
-    // What is there, whoever may see its name; what is written about images is public.
+    // List the files that other users can read. Image metadata is public.
     let walk = "for user in 65534 1234; do setpriv --reuid $user --regid $user --clear-groups \
         find /var/lib/swarm /run/swarm /etc/swarm ! -type d -readable 2>/dev/null; done; true";
     let found = cluster.host_sh("h1", walk)?;
@@ -407,4 +286,42 @@ fn other_users_of_a_node_can_read_nothing_of_its_containers() -> Result<()> {
         .collect();
     ensure!(open.is_empty(), "{open:?}");
     Ok(())
+}
+
+#[test]
+fn cached_images_run_without_the_registry() -> Result<()> {
+    let cluster = Cluster::up(1, 1)?;
+    cluster.create_service("h1", "first", 1, &format!("{} sleep 1000000", busybox()))?;
+    // An image that is pinned by digest and present on the node needs no registry.
+    let registry = cluster.processes_on_switch("docker-registry")?;
+    ensure!(registry.len() == 1, "{registry:?}");
+    nix::sys::signal::kill(
+        nix::unistd::Pid::from_raw(registry[0]),
+        nix::sys::signal::Signal::SIGKILL,
+    )?;
+    cluster.cli("h1", "service scale --detach first=3")?;
+    cluster.wait_running("h1", "first", 3)?;
+    // A task whose image is missing reports the cause and keeps retrying.
+    let missing = format!("{}/nginx", swarm_tests::lab::REGISTRY);
+    let started = Instant::now();
+    let (code, output) = cluster.try_cli(
+        "h1",
+        &format!("service create --detach --name web {missing}"),
+    )?;
+    ensure!(
+        code == Some(0) && output.contains("could not be accessed on a registry"),
+        "{output}"
+    );
+    ensure!(started.elapsed() < Duration::from_secs(30));
+    wait_until(WAIT_TIMEOUT, "the task reports the pull error", || {
+        let text = cluster.cli("h1", "service ps --no-trunc web")?;
+        Ok((text.contains(swarm_tests::lab::REGISTRY) && text.contains("refused")).then_some(()))
+    })
+    .with_context(|| {
+        cluster
+            .cli("h1", "service ps --no-trunc web")
+            .unwrap_or_default()
+    })?;
+    cluster.start_registry()?;
+    cluster.wait_running("h1", "web", 1).map(drop)
 }

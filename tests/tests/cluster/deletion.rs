@@ -1,10 +1,11 @@
 //! Nothing in use is deleted, and no directory tree harms the daemon.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::lab::wait_until;
 
-use crate::bounds::{check_growth, peak_memory};
+use crate::resource_limits::{check_growth, peak_memory};
+use crate::support::Commands as _;
 
 /// Tries every way to remove the volume `name`, and prints how many volumes are dangling.
 fn try_removing(name: &str) -> String {
@@ -18,31 +19,31 @@ fn try_removing(name: &str) -> String {
 fn a_volume_with_a_templated_name_is_kept_while_its_task_runs() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     let mount = "source=data-{{.Task.Slot}},target=/data";
-    let args = ["--init", "--mount", mount, "busybox", "sleep", "1000000"];
-    cluster.service("h1", "db", 1, &args)?;
+    let args = format!("--init --mount {mount} busybox sleep 1000000");
+    cluster.create_service("h1", "db", 1, &args)?;
     cluster.sh("h1", "db.1", "echo kept >/data/row")?;
     let shown = "swarm inspect -f '{{range .Mounts}}{{.Name}}{{end}}' $(swarm ps -q)";
     let removal = try_removing("data-1");
     cluster.expect("h1", &[(&removal, 0, "0"), (shown, 0, "data-1")])?;
 
     // A locked manager runs no agent, but its containers keep running.
-    cluster.swarm("h1", &["cluster", "update", "--autolock"])?;
-    let key = cluster.swarm("h1", &["unlock-key", "-q"])?;
+    cluster.cli("h1", "cluster update --autolock")?;
+    let key = cluster.cli("h1", "unlock-key -q")?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
     cluster.expect("h1", &[(&removal, 0, "0")])?;
 
     cluster.host_sh("h1", &format!("echo {} | swarm unlock", key.trim()))?;
-    cluster.wait_ready(PATIENCE)?;
-    cluster.swarm("h1", &["service", "rm", "db"])?;
-    wait_until(PATIENCE, "the unused volume can be removed", || {
-        Ok(cluster.swarm("h1", &["volume", "rm", "data-1"]).ok())
+    cluster.wait_ready(WAIT_TIMEOUT)?;
+    cluster.cli("h1", "service rm db")?;
+    wait_until(WAIT_TIMEOUT, "the unused volume can be removed", || {
+        Ok(cluster.cli("h1", "volume rm data-1").ok())
     })?;
     Ok(())
 }
 
 #[test]
-fn only_volumes_that_a_container_did_not_name_are_removed_with_it() -> Result<()> {
+fn only_anonymous_volumes_are_removed_with_their_container() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let by_name =
         "v=$(swarm volume create) && swarm run --rm -v $v:/d busybox sh -c 'echo kept >/d/row' &&
@@ -62,22 +63,15 @@ fn only_volumes_that_a_container_did_not_name_are_removed_with_it() -> Result<()
     )?;
 
     // A task's anonymous volume stays when another container has mounted it.
-    let args = [
-        "--init",
-        "--mount",
-        "target=/d",
-        "busybox",
-        "sleep",
-        "1000000",
-    ];
-    cluster.service("h1", "db", 1, &args)?;
+    let args = "--init --mount target=/d busybox sleep 1000000";
+    cluster.create_service("h1", "db", 1, args)?;
     cluster.sh("h1", "db.1", "echo kept >/d/row")?;
     cluster.host_sh(
         "h1",
         "swarm create --name backup -v $(swarm volume ls -q):/d busybox cat /d/row && swarm service rm db",
     )?;
-    wait_until(PATIENCE, "the task is gone", || {
-        let containers = cluster.swarm("h1", &["ps", "-a", "--format", "{{.Names}}"])?;
+    wait_until(WAIT_TIMEOUT, "the task is gone", || {
+        let containers = cluster.cli("h1", "ps -a --format {{.Names}}")?;
         Ok((containers == "backup\n").then_some(()))
     })?;
     cluster.expect("h1", &[("swarm start -a backup", 0, "kept")])
@@ -132,7 +126,7 @@ fn a_tree_100_000_levels_deep_is_served_or_refused() -> Result<()> {
             ("swarm volume ls -q | wc -l", 0, "0"),
         ],
     )?;
-    wait_until(PATIENCE, "the files are deleted", || {
+    wait_until(WAIT_TIMEOUT, "the files are deleted", || {
         let left = "find /var/lib/swarm/volumes /var/lib/swarm/runtime/tmp -mindepth 1 -maxdepth 1";
         Ok(cluster.host_sh("h1", left)?.is_empty().then_some(()))
     })?;

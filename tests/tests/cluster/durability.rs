@@ -1,7 +1,9 @@
-//! What is acknowledged is on disk.
+//! Acknowledged writes are on disk.
 
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox};
+
+use crate::support::Commands as _;
 
 #[test]
 fn a_manager_syncs_each_batch_and_leaves_no_blob_unsynced() -> Result<()> {
@@ -20,21 +22,15 @@ fn a_manager_syncs_each_batch_and_leaves_no_blob_unsynced() -> Result<()> {
         ])
         .stderr(std::process::Stdio::piped())
         .spawn()?;
-    // strace says when it is attached.
+    // strace prints a line once it has attached.
     let mut stderr = std::io::BufReader::new(trace.stderr.take().context("a pipe")?);
     let mut line = String::new();
     std::io::BufRead::read_line(&mut stderr, &mut line)?;
     let writes = 20;
     for number in 0..writes {
-        cluster.swarm(
+        cluster.cli(
             "h1",
-            &[
-                "network",
-                "create",
-                "--driver",
-                "overlay",
-                &format!("n{number}"),
-            ],
+            &format!("network create --driver overlay n{number}"),
         )?;
     }
     // An object of some 900 KiB.
@@ -75,24 +71,18 @@ fn a_manager_syncs_each_batch_and_leaves_no_blob_unsynced() -> Result<()> {
     )?;
     ensure!(
         blobs.trim() == "0",
-        "{blobs} files in sled's blobs/, which nobody syncs"
+        "{blobs} files in sled's blobs/, which is never synced"
     );
     Ok(())
 }
 
 #[test]
-fn everything_is_there_after_every_manager_was_killed() -> Result<()> {
+fn state_survives_killing_every_manager() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     for number in 0..10 {
-        cluster.swarm(
+        cluster.cli(
             "h1",
-            &[
-                "network",
-                "create",
-                "--driver",
-                "overlay",
-                &format!("n{number}"),
-            ],
+            &format!("network create --driver overlay n{number}"),
         )?;
     }
     for host in ["h1", "h2", "h3"] {
@@ -101,8 +91,8 @@ fn everything_is_there_after_every_manager_was_killed() -> Result<()> {
     for host in ["h1", "h2", "h3"] {
         cluster.start(host)?;
     }
-    cluster.wait_ready(swarm_tests::cluster::PATIENCE)?;
-    let listed = cluster.swarm("h2", &["network", "ls", "--format", "{{.Name}}"])?;
+    cluster.wait_ready(swarm_tests::cluster::WAIT_TIMEOUT)?;
+    let listed = cluster.cli("h2", "network ls --format {{.Name}}")?;
     for number in 0..10 {
         ensure!(
             listed.lines().any(|line| line == format!("n{number}")),

@@ -1,54 +1,45 @@
-//! Faults on purpose: processes killed, hosts silent, links cut.
+//! Injected faults: killed processes, paused hosts and cut links.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 use swarm_tests::load::{Fetcher, Writer};
+
+use crate::support::Commands as _;
 
 #[test]
 fn scaling_updating_and_draining_fail_no_request() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    let args = [
-        "--network",
-        "net",
-        "--replicas",
-        "4",
-        "--constraint",
-        "node.hostname!=h3",
-        // Who answers is asked for.
-        "--health-cmd",
-        "wget -qO /dev/null http://127.0.0.1/",
-        "--health-interval",
-        "100ms",
-        &nginx(),
-    ];
-    cluster.service("h1", "web", 4, &args)?;
+    cluster.cli("h1", "network create --driver overlay net")?;
+    // Only healthy tasks get requests.
+    let args = format!("--network net --replicas 4 --constraint node.hostname!=h3 \
+         --health-cmd 'wget -qO /dev/null http://127.0.0.1/' --health-interval 100ms {}", nginx());
+    cluster.create_service("h1", "web", 4, &args)?;
     cluster.client("h1", "client", "h3", "net")?;
     let fetcher = Fetcher::start(&cluster, "h3", "client.1", "http://web")?;
-    // The client's node is slow to hear of it: who would be stopped at once would still be asked.
+    // The client's node learns of the change late: a task stopped at once would still get requests.
     cluster.pause("h3")?;
-    cluster.swarm("h1", &["service", "scale", "--detach", "web=1"])?;
+    cluster.cli("h1", "service scale --detach web=1")?;
     std::thread::sleep(Duration::from_secs(1));
     cluster.resume("h3")?;
     cluster.wait_running("h1", "web", 1)?;
     for replicas in [4, 1, 4] {
-        cluster.swarm("h1", &["service", "scale", &format!("web={replicas}")])?;
+        cluster.cli("h1", &format!("service scale web={replicas}"))?;
         cluster.wait_running("h1", "web", replicas)?;
     }
-    cluster.swarm("h1", &["service", "update", "--env-add", "A=1", "web"])?;
+    cluster.cli("h1", "service update --env-add A=1 web")?;
     cluster.wait_running("h1", "web", 4)?;
-    cluster.swarm("h1", &["node", "update", "--availability", "drain", "h2"])?;
-    wait_until(PATIENCE, "all tasks run on h1", || {
+    cluster.cli("h1", "node update --availability drain h2")?;
+    wait_until(WAIT_TIMEOUT, "all tasks run on h1", || {
         let tasks = cluster.wait_running("h1", "web", 4)?;
         Ok(tasks.iter().all(|task| task.node == "h1").then_some(()))
     })?;
-    let (good, bad, why) = fetcher.stop(&cluster, "h3")?;
+    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
     ensure!(
         bad == 0 && good > 100,
-        "{good} fetches were answered, {bad} failed: {why}"
+        "{good} fetches were answered, {bad} failed: {reason}"
     );
     Ok(())
 }
@@ -56,20 +47,12 @@ fn scaling_updating_and_draining_fail_no_request() -> Result<()> {
 #[test]
 fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--network",
-            "net",
-            "--replicas",
-            "2",
-            "--constraint",
-            "node.hostname!=h3",
-            &nginx(),
-        ],
+        &format!("--network net --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
     )?;
     cluster.client("h1", "client", "h3", "net")?;
     let before = cluster.wait_running("h1", "web", 2)?;
@@ -78,14 +61,14 @@ fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
         cluster.kill(host)?;
         let until = Instant::now() + Duration::from_secs(5);
         cluster.start(host)?;
-        cluster.wait_ready(PATIENCE)?;
-        // The pace of the fault, not a wait for its effect.
+        cluster.wait_ready(WAIT_TIMEOUT)?;
+        // This paces the faults; it does not wait for their effect.
         std::thread::sleep(until.saturating_duration_since(Instant::now()));
     }
-    let (good, bad, why) = fetcher.stop(&cluster, "h3")?;
+    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
     ensure!(
         bad == 0 && good > 100,
-        "{good} fetches were answered, {bad} failed: {why}"
+        "{good} fetches were answered, {bad} failed: {reason}"
     );
     let after = cluster.wait_running("h1", "web", 2)?;
     ensure!(
@@ -98,12 +81,12 @@ fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
 #[test]
 fn losing_the_leader_loses_no_acknowledged_write() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &["--network", "net", "--replicas", "2", &nginx()],
+        &format!("--network net --replicas 2 {}", nginx()),
     )?;
     cluster.client("h1", "client", "h3", "net")?;
     let leader = cluster.leader("h1")?;
@@ -121,41 +104,33 @@ fn losing_the_leader_loses_no_acknowledged_write() -> Result<()> {
     let written = writer.stop()?;
     ensure!(
         written.gap < Duration::from_secs(2),
-        "writes stood still for {:?}",
+        "writes stalled for {:?}",
         written.gap
     );
     written.check(&cluster, other)?;
-    let (good, bad, why) = fetcher.stop(&cluster, "h3")?;
+    let (good, bad, reason) = fetcher.stop(&cluster, "h3")?;
     ensure!(
         bad == 0 && good > 10,
-        "{good} fetches were answered, {bad} failed: {why}"
+        "{good} fetches were answered, {bad} failed: {reason}"
     );
     cluster.start(&leader)?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
     Ok(())
 }
 
 #[test]
-fn the_tasks_of_a_silent_node_start_elsewhere_and_a_returning_one_stops_them() -> Result<()> {
+fn tasks_of_an_unreachable_node_are_rescheduled_and_stop_when_it_returns() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--network",
-            "net",
-            "--replicas",
-            "2",
-            "--constraint",
-            "node.hostname!=h1",
-            &nginx(),
-        ],
+        &format!("--network net --replicas 2 --constraint node.hostname!=h1 {}", nginx()),
     )?;
     let silent = Instant::now();
     cluster.pause("h2")?;
-    wait_until(PATIENCE, "h2 is Down", || {
+    wait_until(WAIT_TIMEOUT, "h2 is Down", || {
         Ok((cluster.status_of("h1", "h2")? == "Down").then_some(()))
     })?;
     let elapsed = silent.elapsed();
@@ -167,7 +142,7 @@ fn the_tasks_of_a_silent_node_start_elsewhere_and_a_returning_one_stops_them() -
     ensure!(tasks.iter().all(|task| task.node == "h3"), "{tasks:?}");
     cluster.resume("h2")?;
     wait_until(
-        PATIENCE,
+        WAIT_TIMEOUT,
         "h2 is Ready again and has stopped what was replaced",
         || {
             let left = cluster.host_sh("h2", "ls /run/swarm/netns 2>/dev/null | wc -l")?;
@@ -180,26 +155,26 @@ fn the_tasks_of_a_silent_node_start_elsewhere_and_a_returning_one_stops_them() -
 #[test]
 fn a_manager_that_hangs_takes_no_agent_down_with_it() -> Result<()> {
     let cluster = Cluster::up(5, 3)?;
-    // The leader, and then whoever hears a worker.
+    // First the leader hangs, then the manager that holds a worker's session.
     for leader in [true, false] {
         let hung = match leader {
             true => cluster.leader("h1")?,
             false => manager_of(&cluster, "h4")?,
         };
-        let asked = ["h1", "h2", "h3"].into_iter().find(|host| *host != hung);
-        let asked = asked.context("there are three")?;
+        let via = ["h1", "h2", "h3"].into_iter().find(|host| *host != hung);
+        let via = via.context("there are three")?;
         cluster.pause(&hung)?;
-        // Its own node hangs with it.
-        wait_until(PATIENCE, "the manager's node is Down", || {
+        // The manager's own agent hangs with it.
+        wait_until(WAIT_TIMEOUT, "the manager's node is Down", || {
             for worker in ["h4", "h5"] {
-                let status = cluster.status_of(asked, worker)?;
+                let status = cluster.status_of(via, worker)?;
                 ensure!(status == "Ready", "{worker} is {status}, {hung} hangs");
             }
-            Ok((cluster.status_of(asked, &hung)? == "Down").then_some(()))
+            Ok((cluster.status_of(via, &hung)? == "Down").then_some(()))
         })?;
-        wait_until(PATIENCE, "the workers have gone elsewhere", || {
+        wait_until(WAIT_TIMEOUT, "the workers have gone elsewhere", || {
             for worker in ["h4", "h5"] {
-                let status = cluster.status_of(asked, worker)?;
+                let status = cluster.status_of(via, worker)?;
                 ensure!(status == "Ready", "{worker} is {status}, {hung} hangs");
                 if manager_of(&cluster, worker)? == hung {
                     return Ok(None);
@@ -208,14 +183,14 @@ fn a_manager_that_hangs_takes_no_agent_down_with_it() -> Result<()> {
             Ok(Some(()))
         })?;
         cluster.resume(&hung)?;
-        wait_until(PATIENCE, "the manager's node is Ready again", || {
-            Ok((cluster.status_of(asked, &hung)? == "Ready").then_some(()))
+        wait_until(WAIT_TIMEOUT, "the manager's node is Ready again", || {
+            Ok((cluster.status_of(via, &hung)? == "Ready").then_some(()))
         })?;
     }
     Ok(())
 }
 
-/// The manager with which the host has registered last.
+/// Returns the manager with which `host` registered last.
 fn manager_of(cluster: &Cluster, host: &str) -> Result<String> {
     let log = cluster.log(host)?;
     let line = log.lines().rfind(|line| line.contains("registered"));
@@ -232,7 +207,7 @@ fn manager_of(cluster: &Cluster, host: &str) -> Result<String> {
 }
 
 #[test]
-fn a_cut_minority_changes_nothing_and_catches_up() -> Result<()> {
+fn partitioned_minority_serves_nothing_and_catches_up() -> Result<()> {
     let cluster = Cluster::up(3, 3)?;
     let leader = cluster.leader("h1")?;
     let others: Vec<&str> = ["h1", "h2", "h3"]
@@ -242,17 +217,17 @@ fn a_cut_minority_changes_nothing_and_catches_up() -> Result<()> {
     for other in &others {
         cluster.cut(&leader, other)?;
     }
-    // The majority goes on.
-    wait_until(PATIENCE, "the majority writes", || {
+    // The majority keeps working.
+    wait_until(WAIT_TIMEOUT, "the majority writes", || {
         Ok(cluster
-            .swarm(
+            .cli(
                 others[0],
-                &["network", "create", "--driver", "overlay", "after-cut"],
+                "network create --driver overlay after-cut",
             )
             .is_ok()
             .then_some(()))
     })?;
-    // The minority neither writes nor answers from the past.
+    // The minority serves no stale reads.
     let stale = cluster.run(&leader, &["timeout", "15", "swarm", "network", "ls"])?;
     ensure!(
         !stale.status.success(),
@@ -260,16 +235,16 @@ fn a_cut_minority_changes_nothing_and_catches_up() -> Result<()> {
         String::from_utf8_lossy(&stale.stdout)
     );
     cluster.heal()?;
-    wait_until(PATIENCE, "the old leader has caught up", || {
+    wait_until(WAIT_TIMEOUT, "the old leader has caught up", || {
         Ok(cluster
-            .swarm(&leader, &["network", "ls"])?
+            .cli(&leader, "network ls")?
             .contains("after-cut")
             .then_some(()))
     })?;
-    cluster.wait_ready(PATIENCE)
+    cluster.wait_ready(WAIT_TIMEOUT)
 }
 
-/// The manager that holds the session of a worker.
+/// Returns the manager that holds the session of `worker`.
 fn session_manager(cluster: &Cluster, worker: &str, managers: &[&str]) -> Result<Option<String>> {
     let script = "ss -Htn state established '( dport = :2377 )' | awk '{print $4}'";
     let peers = cluster.host_sh(worker, script)?;
@@ -289,17 +264,17 @@ fn session_manager(cluster: &Cluster, worker: &str, managers: &[&str]) -> Result
 fn shortening_the_heartbeat_period_marks_no_node_down() -> Result<()> {
     let mut cluster = Cluster::up(3, 2)?;
     cluster.host_sh("h1", "swarm cluster update --dispatcher-heartbeat 60s")?;
-    // They register with the long period.
+    // The nodes register with the long period.
     for host in ["h2", "h3"] {
         cluster.stop(host)?;
         cluster.start(host)?;
     }
-    let global = ["--mode=global", &busybox(), "sleep", "1000000"];
-    cluster.service("h1", "everywhere", 3, &global)?;
+    let global = format!("--mode=global {} sleep 1000000", busybox());
+    cluster.create_service("h1", "everywhere", 3, &global)?;
     cluster.host_sh("h1", "swarm cluster update --dispatcher-heartbeat 1s")?;
-    // The new period is in force once a silent node is Down.
+    // The new period is in effect once a paused node is Down.
     cluster.pause("h3")?;
-    let down = wait_until(PATIENCE, "a node is Down", || {
+    let down = wait_until(WAIT_TIMEOUT, "a node is Down", || {
         let nodes = cluster.host_sh("h1", "swarm node ls --format {{.Hostname}}={{.Status}}")?;
         Ok(nodes.contains("h3=Down").then_some(nodes))
     });
@@ -321,43 +296,37 @@ fn shortening_the_heartbeat_period_marks_no_node_down() -> Result<()> {
 fn agents_whose_managers_are_lost_keep_their_tasks() -> Result<()> {
     let mut cluster = Cluster::up(4, 3)?;
     let managers = ["h1", "h2", "h3"];
-    let on_worker = [
-        "--constraint",
-        "node.hostname==h4",
-        &busybox(),
-        "sleep",
-        "1000000",
-    ];
-    let ids = |cluster: &Cluster, asked: &str| -> Result<Vec<String>> {
-        let tasks = cluster.wait_running(asked, "held", 1)?;
+    let on_worker = format!("--constraint node.hostname==h4 {} sleep 1000000", busybox());
+    let ids = |cluster: &Cluster, via: &str| -> Result<Vec<String>> {
+        let tasks = cluster.wait_running(via, "held", 1)?;
         Ok(tasks.into_iter().map(|task| task.id).collect())
     };
-    cluster.service("h1", "held", 1, &on_worker)?;
+    cluster.create_service("h1", "held", 1, &on_worker)?;
     let before = ids(&cluster, "h1")?;
 
-    // The one that the agent has a session with is cut off from the other two, not from the agent.
+    // The agent's manager is cut off from the other two managers, but not from the agent.
     let cut = session_manager(&cluster, "h4", &managers)?.context("h4 has no session")?;
     let others: Vec<&str> = managers.into_iter().filter(|host| *host != cut).collect();
     for other in &others {
         cluster.cut(&cut, other)?;
     }
     let status = |host: &str| cluster.status_of(others[0], host);
-    wait_until(PATIENCE, "the manager that is cut off is Down", || {
+    wait_until(WAIT_TIMEOUT, "the manager that is cut off is Down", || {
         Ok((status(&cut)? == "Down").then_some(()))
     })?;
-    wait_until(PATIENCE, "h4 has a session with another manager", || {
+    wait_until(WAIT_TIMEOUT, "h4 has a session with another manager", || {
         let now = session_manager(&cluster, "h4", &others)?;
         Ok(now.is_some().then_some(()))
     })?;
-    ensure!(status("h4")? == "Ready", "h4 counts as silent");
+    ensure!(status("h4")? == "Ready", "h4 is not Ready");
     ensure!(
         ids(&cluster, others[0])? == before,
         "the task on h4 was replaced"
     );
     cluster.heal()?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
 
-    // All managers are away for so long that the agent has long waits between its attempts.
+    // All managers are down for long enough that the agent's backoff grows.
     let attempts = |cluster: &Cluster| -> Result<usize> {
         Ok(cluster.log("h4")?.matches("no session").count())
     };
@@ -366,18 +335,18 @@ fn agents_whose_managers_are_lost_keep_their_tasks() -> Result<()> {
         cluster.kill(manager)?;
     }
     wait_until(
-        PATIENCE,
+        WAIT_TIMEOUT,
         "h4 has tried all managers again and again",
         || Ok((attempts(&cluster)? >= until).then_some(())),
     )?;
     for manager in managers {
         cluster.start(manager)?;
     }
-    wait_until(PATIENCE, "h4 has a session again", || {
+    wait_until(WAIT_TIMEOUT, "h4 has a session again", || {
         let now = session_manager(&cluster, "h4", &managers)?;
         Ok(now.is_some().then_some(()))
     })?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
     ensure!(
         ids(&cluster, "h1")? == before,
         "the task on h4 was replaced"

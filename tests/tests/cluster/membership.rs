@@ -1,70 +1,72 @@
-//! Nodes come, change their role, and go.
+//! Nodes join, change their role and leave.
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::wait_until;
 
+use crate::support::Commands as _;
+
 #[test]
-fn a_promoted_worker_carries_the_cluster_and_a_demoted_manager_works_on() -> Result<()> {
+fn promotion_and_demotion_keep_the_cluster_and_its_tasks_running() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "stay",
         3,
-        &["--mode", "global", &busybox(), "sleep", "1000000"],
+        &format!("--mode global {} sleep 1000000", busybox()),
     )?;
     for host in ["h2", "h3"] {
-        let said = cluster.swarm("h1", &["node", "promote", host])?;
+        let printed = cluster.cli("h1", &format!("node promote {host}"))?;
         ensure!(
-            said.contains(&format!("Node {host} promoted to a manager in the swarm.")),
-            "{said}"
+            printed.contains(&format!("Node {host} promoted to a manager in the swarm.")),
+            "{printed}"
         );
         wait_manager(&cluster, "h1", host, true)?;
     }
-    // The group counts a member before its own API has begun.
+    // A node is a Raft member before its own API is up.
     for host in ["h2", "h3"] {
-        wait_until(PATIENCE, "the promoted node answers", || {
-            Ok(cluster.swarm(host, &["node", "ls"]).ok())
+        wait_until(WAIT_TIMEOUT, "the promoted node answers", || {
+            Ok(cluster.cli(host, "node ls").ok())
         })?;
     }
-    // Any of them answers, reads what another wrote, and writes.
-    cluster.swarm("h3", &["network", "create", "--driver", "overlay", "by-h3"])?;
-    ensure!(cluster.swarm("h2", &["network", "ls"])?.contains("by-h3"));
-    // The first one goes: the others carry on without it.
-    cluster.swarm("h2", &["node", "demote", "h1"])?;
+    // Every manager accepts writes and reads the writes of the others.
+    cluster.cli("h3", "network create --driver overlay by-h3")?;
+    ensure!(cluster.cli("h2", "network ls")?.contains("by-h3"));
+    // The other managers continue without the first.
+    cluster.cli("h2", "node demote h1")?;
     wait_manager(&cluster, "h2", "h1", false)?;
-    cluster.swarm(
+    cluster.cli(
         "h2",
-        &["network", "create", "--driver", "overlay", "without-h1"],
+        "network create --driver overlay without-h1",
     )?;
-    wait_until(PATIENCE, "the demoted node refuses to be asked", || {
-        let output = cluster.run("h1", &["swarm", "node", "ls"])?;
+    wait_until(WAIT_TIMEOUT, "the demoted node rejects manager requests", || {
+        let output = cluster.cli_output("h1", "node ls")?;
         Ok(String::from_utf8_lossy(&output.stderr)
             .contains("Worker nodes can't be used")
             .then_some(()))
     })?;
-    // Nobody's container was touched.
+    // No container was affected.
     let tasks = cluster.wait_running("h2", "stay", 3)?;
     ensure!(tasks.len() == 3, "{tasks:?}");
-    // Again a manager: with a new identity in the group, and everything it missed.
-    cluster.swarm("h2", &["node", "promote", "h1"])?;
+    // Promoted again, it gets a new Raft ID and catches up.
+    cluster.cli("h2", "node promote h1")?;
     wait_manager(&cluster, "h2", "h1", true)?;
-    wait_until(PATIENCE, "the new manager has caught up", || {
+    wait_until(WAIT_TIMEOUT, "the new manager has caught up", || {
         Ok(cluster
-            .swarm("h1", &["network", "ls"])
+            .cli("h1", "network ls")
             .is_ok_and(|listed| listed.contains("without-h1"))
             .then_some(()))
     })
 }
 
 #[test]
-fn a_former_manager_from_a_backup_disturbs_nobody() -> Result<()> {
+fn former_manager_restored_from_a_backup_causes_no_election() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     cluster.kill("h3")?;
     cluster.host_sh("h3", "cp -a /var/lib/swarm /run/backup")?;
     cluster.start("h3")?;
     wait_manager(&cluster, "h1", "h3", true)?;
-    cluster.swarm("h1", &["node", "demote", "h3"])?;
+    cluster.cli("h1", "node demote h3")?;
     wait_manager(&cluster, "h1", "h3", false)?;
     let leader = cluster.leader("h1")?;
     cluster.kill("h3")?;
@@ -73,92 +75,82 @@ fn a_former_manager_from_a_backup_disturbs_nobody() -> Result<()> {
     };
     let before = elections(&cluster)?;
 
-    // Its machine is put back to the time when it was a manager, and its clock is a year ahead.
+    // Restore h3's disk from when it was a manager, with its clock a year ahead.
     let back =
         "rm -rf /var/lib/swarm/* && cp -a /run/backup/. /var/lib/swarm/ && rm -rf /run/backup";
     cluster.host_sh("h3", back)?;
     cluster.skew("h3", "+8760h".parse()?)?;
     cluster.start("h3")?;
-    wait_until(PATIENCE, "h3 says that certificates have expired", || {
+    wait_until(WAIT_TIMEOUT, "h3 logs that certificates have expired", || {
         let log = cluster.log("h3")?;
         Ok(log.contains("certificate expired").then_some(()))
     })?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &["network", "create", "--driver", "overlay", "during"],
+        "network create --driver overlay during",
     )?;
-    // With the right time it is heard, refused as a manager, and goes on as the worker that it is.
+    // With the right time it connects, is rejected as a manager, and continues as a worker.
     cluster.heal()?;
-    wait_until(PATIENCE, "h3 is a worker", || {
-        let output = cluster.run("h3", &["swarm", "node", "ls"])?;
+    wait_until(WAIT_TIMEOUT, "h3 is a worker", || {
+        let output = cluster.cli_output("h3", "node ls")?;
         Ok(String::from_utf8_lossy(&output.stderr)
             .contains("Worker nodes can't be used")
             .then_some(()))
     })?;
     wait_manager(&cluster, "h1", "h3", false)?;
-    wait_until(PATIENCE, "h3 is ready", || {
-        let nodes = cluster.swarm(
+    wait_until(WAIT_TIMEOUT, "h3 is ready", || {
+        let nodes = cluster.cli(
             "h1",
-            &["node", "ls", "--format", "{{.Hostname}} {{.Status}}"],
+            "node ls --format '{{.Hostname}} {{.Status}}'",
         )?;
         Ok(nodes.contains("h3 Ready").then_some(()))
     })?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "after"])?;
-    ensure!(elections(&cluster)? == before, "it has cost an election");
+    cluster.cli("h1", "network create --driver overlay after")?;
+    ensure!(elections(&cluster)? == before, "the former manager caused an election");
     Ok(())
 }
 
 #[test]
-fn what_would_lose_the_quorum_is_refused() -> Result<()> {
+fn demotion_that_would_lose_the_quorum_is_refused() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     cluster.kill("h3")?;
-    wait_until(PATIENCE, "h3 is seen as unreachable", || {
+    wait_until(WAIT_TIMEOUT, "h3 is seen as unreachable", || {
         Ok(cluster
-            .swarm(
+            .cli(
                 "h1",
-                &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
+                "node ls --format '{{.Hostname}} {{.ManagerStatus}}'",
             )?
             .contains("h3 Unreachable")
             .then_some(()))
     })?;
-    // Two of three are left: without another one, one of two could not decide.
-    let output = cluster.run("h1", &["swarm", "node", "demote", "h2"])?;
+    // Two of three managers are up: demoting one of them would lose the quorum.
+    let output = cluster.cli_output("h1", "node demote h2")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.code() == Some(1) && stderr.contains("loss of quorum"),
         "{stderr}"
     );
-    // The dead one may go.
-    cluster.swarm("h1", &["node", "demote", "h3"])?;
+    // The dead manager can be demoted.
+    cluster.cli("h1", "node demote h3")?;
     wait_manager(&cluster, "h1", "h3", false)?;
-    cluster.swarm("h1", &["node", "rm", "--force", "h3"])?;
-    ensure!(cluster.swarm("h1", &["node", "ls", "-q"])?.lines().count() == 2);
+    cluster.cli("h1", "node rm --force h3")?;
+    ensure!(cluster.cli("h1", "node ls -q")?.lines().count() == 2);
     Ok(())
 }
 
 #[test]
 fn a_node_that_left_can_be_removed_and_join_again() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--network",
-            "net",
-            "--replicas",
-            "2",
-            "--stop-grace-period",
-            "1s",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &format!("--network net --replicas 2 --stop-grace-period 1s {} sleep 1000000", busybox()),
     )?;
-    let said = cluster.swarm("h2", &["leave"])?;
-    ensure!(said.contains("Node left the swarm."), "{said}");
-    // Nothing of the swarm is left on it.
+    let output = cluster.cli("h2", "leave")?;
+    ensure!(output.contains("Node left the swarm."), "{output}");
+    // No cluster state is left on the node.
     ensure!(
         cluster.host_sh("h2", "ls /run/swarm/netns 2>/dev/null | wc -l; ip -o link | grep -c swarm || true; nft list tables | wc -l")?
             == "0\n0\n0\n",
@@ -167,157 +159,107 @@ fn a_node_that_left_can_be_removed_and_join_again() -> Result<()> {
     );
     let tasks = cluster.wait_running("h1", "web", 2)?;
     ensure!(tasks.iter().all(|task| task.node == "h1"), "{tasks:?}");
-    wait_until(PATIENCE, "the node that left is Down", || {
+    wait_until(WAIT_TIMEOUT, "the node that left is Down", || {
         Ok((cluster.status_of("h1", "h2")? == "Down").then_some(()))
     })?;
-    cluster.swarm("h1", &["node", "rm", "h2"])?;
-    let token = cluster.swarm("h1", &["join-token", "-q", "worker"])?;
-    let join = ["join", "--token", token.trim(), "172.30.99.1:2377"];
-    cluster.swarm("h2", &join)?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.cli("h1", "node rm h2")?;
+    let token = cluster.cli("h1", "join-token -q worker")?;
+    let join = format!("join --token {} 172.30.99.1:2377", token.trim());
+    cluster.cli("h2", &join)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
 
-    // Removed while it is alive and runs a task: that runs elsewhere now, so it ends here.
-    cluster.swarm("h1", &["service", "scale", "--detach", "web=4"])?;
+    // A node is removed while it runs a task: the task is rescheduled and stops on that node.
+    cluster.cli("h1", "service scale --detach web=4")?;
     let tasks = cluster.wait_running("h1", "web", 4)?;
     ensure!(tasks.iter().any(|task| task.node == "h2"), "{tasks:?}");
-    let refused = cluster.attempt("h1", &["swarm", "node", "rm", "h2"])?;
+    let refused = cluster.try_cli("h1", "node rm h2")?;
     ensure!(
         refused.0 == Some(1) && refused.1.contains("is not down"),
         "{refused:?}"
     );
-    cluster.swarm("h1", &["node", "rm", "--force", "h2"])?;
+    cluster.cli("h1", "node rm --force h2")?;
     cluster.wait_running("h1", "web", 4)?;
-    wait_until(PATIENCE, "the removed node has no task left", || {
+    wait_until(WAIT_TIMEOUT, "the removed node has no task left", || {
         let left = cluster.host_sh("h2", "ls /run/swarm/netns 2>/dev/null | wc -l")?;
         Ok((left.trim() == "0").then_some(()))
     })?;
-    cluster.swarm("h2", &["leave"])?;
-    cluster.swarm("h2", &join)?;
-    cluster.wait_ready(PATIENCE)
+    cluster.cli("h2", "leave")?;
+    cluster.cli("h2", &join)?;
+    cluster.wait_ready(WAIT_TIMEOUT)
 }
 
 #[test]
-fn addresses_ports_and_pools_are_those_of_init() -> Result<()> {
+fn init_flags_set_addresses_ports_and_pools() -> Result<()> {
     let cluster = Cluster::unformed(2)?;
     cluster.host_sh("h1", "ip addr add 172.30.99.101/24 dev eth0")?;
-    let cases: &[(&[&str], &str)] = &[
+    let cases: &[(&str, &str)] = &[
         (
-            &["--advertise-addr", "nonsense"],
+            "--advertise-addr nonsense",
             "\"nonsense\" is neither an IP address",
         ),
-        (&["--advertise-addr", "0.0.0.0"], "must be a real address"),
+        ("--advertise-addr 0.0.0.0", "must be a real address"),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--listen-addr",
-                "172.30.99.77:2377",
-            ],
+            "--advertise-addr 172.30.99.1 --listen-addr 172.30.99.77:2377",
             "cannot listen on 172.30.99.77:2377",
         ),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--data-path-addr",
-                "8.8.8.8",
-            ],
+            "--advertise-addr 172.30.99.1 --data-path-addr 8.8.8.8",
             "must be a local address",
         ),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--default-addr-pool",
-                "foo",
-            ],
+            "--advertise-addr 172.30.99.1 --default-addr-pool foo",
             "invalid default address pool foo: invalid CIDR block notation",
         ),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--default-addr-pool",
-                "10.0.0.5/8",
-            ],
+            "--advertise-addr 172.30.99.1 --default-addr-pool 10.0.0.5/8",
             "it should be 10.0.0.0/8",
         ),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--default-addr-pool-mask-length",
-                "4",
-            ],
+            "--advertise-addr 172.30.99.1 --default-addr-pool-mask-length 4",
             "must be between 8 and 29, not 4",
         ),
         (
-            &["--advertise-addr", "172.30.99.1", "--cert-expiry", "1m"],
+            "--advertise-addr 172.30.99.1 --cert-expiry 1m",
             "must be at least 3600s",
         ),
         (
-            &[
-                "--advertise-addr",
-                "172.30.99.1",
-                "--availability",
-                "sleepy",
-            ],
+            "--advertise-addr 172.30.99.1 --availability sleepy",
             "sleepy",
         ),
     ];
     for (flags, expected) in cases {
-        let argv: Vec<&str> = ["swarm", "init"]
-            .into_iter()
-            .chain(flags.iter().copied())
-            .collect();
-        let (code, said) = cluster.attempt("h1", &argv)?;
+        let (code, output) = cluster.try_cli("h1", &format!("init {flags}"))?;
         ensure!(
-            code == Some(1) && said.contains(expected) && said.lines().count() == 1,
-            "{argv:?} says {said:?} and exits with {code:?}"
+            code == Some(1) && output.contains(expected) && output.lines().count() == 1,
+            "init {flags} prints {output:?} and exits with {code:?}"
         );
-        ensure!(cluster.swarm("h1", &["info"])?.contains("Swarm: inactive"));
+        ensure!(cluster.cli("h1", "info")?.contains("Swarm: inactive"));
     }
     ensure!(cluster.host_sh("h1", "ls /var/lib/swarm")? == "certificates\nruntime\n");
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &[
-            "init",
-            "--advertise-addr",
-            "172.30.99.1:2400",
-            "--listen-addr",
-            "172.30.99.1:2400",
-            "--data-path-addr",
-            "172.30.99.101",
-            "--default-addr-pool",
-            "10.200.0.0/16",
-            "--default-addr-pool-mask-length",
-            "26",
-        ],
+        "init --advertise-addr 172.30.99.1:2400 --listen-addr 172.30.99.1:2400 \
+         --data-path-addr 172.30.99.101 --default-addr-pool 10.200.0.0/16 \
+         --default-addr-pool-mask-length 26",
     )?;
     let listening = cluster.host_sh("h1", "ss -Hltn | awk '{print $4}'")?;
     ensure!(
         listening == "172.30.99.1:2400\n",
         "h1 listens on {listening}"
     );
-    let said = cluster.swarm("h1", &["join-token", "worker"])?;
-    let line = said
+    let output = cluster.cli("h1", "join-token worker")?;
+    let line = output
         .lines()
         .find(|line| line.contains("swarm join"))
         .context("no line to join with")?;
     ensure!(line.ends_with(" 172.30.99.1:2400"), "{line}");
-    // As people do: the line is copied to the other machine.
+    // Copy the printed command to the other host, as users do.
     cluster.host_sh("h2", line)?;
     for (name, subnet) in [("n1", "10.200.0.0/26"), ("n2", "10.200.0.64/26")] {
-        cluster.swarm("h1", &["network", "create", "--driver", "overlay", name])?;
-        let ipam = cluster.swarm(
+        cluster.cli("h1", &format!("network create --driver overlay {name}"))?;
+        let ipam = cluster.cli(
             "h1",
-            &[
-                "network",
-                "inspect",
-                "--format",
-                "{{json .IPAM.Config}}",
-                name,
-            ],
+            &format!("network inspect --format '{{{{json .IPAM.Config}}}}' {name}"),
         )?;
         ensure!(ipam.contains(subnet), "{name} has {ipam}");
     }
@@ -336,31 +278,23 @@ fn addresses_ports_and_pools_are_those_of_init() -> Result<()> {
 #[test]
 fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--replicas",
-            "2",
-            "--stop-grace-period",
-            "1s",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &format!("--replicas 2 --stop-grace-period 1s {} sleep 1000000", busybox()),
     )?;
-    cluster.swarm("h1", &["node", "update", "--availability", "drain", "h2"])?;
-    wait_until(PATIENCE, "all tasks have left h2", || {
+    cluster.cli("h1", "node update --availability drain h2")?;
+    wait_until(WAIT_TIMEOUT, "all tasks have left h2", || {
         let tasks = cluster.tasks("h1", "web")?;
         Ok(
             (tasks.len() == 2 && tasks.iter().all(|t| t.node == "h1" && t.state == "Running"))
                 .then_some(()),
         )
     })?;
-    cluster.swarm("h1", &["node", "update", "--availability", "active", "h2"])?;
-    cluster.swarm("h1", &["node", "update", "--availability", "pause", "h1"])?;
-    cluster.swarm("h1", &["service", "scale", "--detach", "web=4"])?;
+    cluster.cli("h1", "node update --availability active h2")?;
+    cluster.cli("h1", "node update --availability pause h1")?;
+    cluster.cli("h1", "service scale --detach web=4")?;
     let tasks = cluster.wait_running("h1", "web", 4)?;
     ensure!(
         tasks.iter().filter(|task| task.node == "h2").count() == 2,
@@ -369,11 +303,11 @@ fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
     Ok(())
 }
 
-fn wait_manager(cluster: &Cluster, asked: &str, host: &str, manager: bool) -> Result<()> {
-    wait_until(PATIENCE, &format!("{host} is a manager: {manager}"), || {
-        let listing = cluster.swarm(
-            asked,
-            &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
+fn wait_manager(cluster: &Cluster, via: &str, host: &str, manager: bool) -> Result<()> {
+    wait_until(WAIT_TIMEOUT, &format!("{host} is a manager: {manager}"), || {
+        let listing = cluster.cli(
+            via,
+            "node ls --format '{{.Hostname}} {{.ManagerStatus}}'",
         )?;
         let line = listing
             .lines()

@@ -1,64 +1,40 @@
-//! What networks can do beyond carrying packets, and what these tests share.
+//! Tests of network features, and their shared helpers.
 
 mod addresses;
 mod check;
 mod encrypted;
-mod families;
+mod ipv6;
 mod policy;
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{host_dir, wait_until};
 
-/// At ports 80 and 81, over both families: `/` is "page-of-NAME", `/large` a megabyte, `/cgi-bin/caller` who asks.
+use crate::support::Commands as _;
+
+/// A web server on ports 80 and 81, for IPv4 and IPv6. `/` returns "page-of-NAME", `/large` a
+/// megabyte and `/cgi-bin/caller` the client's address.
 const SERVER: &str = r#"mkdir -p /www/cgi-bin; cd /www; echo page-of-$0 >index.html; head -c 1000000 /dev/zero >large
 printf '#!/bin/sh\necho; echo $REMOTE_ADDR\n' >cgi-bin/caller; chmod +x cgi-bin/caller; httpd -p 81; exec httpd -f"#;
 
-/// Steps of these tests. Commands are typed on h1.
+/// Steps that the network tests share. Commands run on h1.
 trait Steps {
-    /// `swarm …`, as a shell reads it.
-    fn typed(&self, line: &str) -> Result<String>;
-    /// It fails with these words.
-    fn refuses(&self, line: &str, words: &str) -> Result<()>;
-    /// Waits until it prints these words, whatever its exit status.
-    fn says(&self, line: &str, words: &str) -> Result<String>;
-    /// A service of one [`SERVER`] on that host.
+    /// Creates a service with one [`SERVER`] task on `host`.
     fn server(&self, name: &str, host: &str, flags: &str) -> Result<()>;
     /// Runs a script with the host's programs in the network namespace of a service's first task.
     fn inside(&self, service: &str, script: &str) -> Result<String>;
-    /// What a service's first task gets from there.
+    /// Fetches `url` from inside a service's first task.
     fn fetch(&self, service: &str, url: &str) -> Result<String>;
     /// Waits until one service gets the page of another by name.
     fn reaches(&self, from: &str, to: &str) -> Result<()>;
-    /// The addresses of a service's first task on its first network.
+    /// Returns the addresses of a service's first task on its first network.
     fn addrs(&self, service: &str) -> Result<Vec<String>>;
 }
 
 impl Steps for Cluster {
-    fn typed(&self, line: &str) -> Result<String> {
-        self.host_sh(
-            "h1",
-            &format!("out=$(swarm {line}) && echo \"$out\" || ! echo \"$out\" >&2"),
-        )
-    }
-
-    fn refuses(&self, line: &str, words: &str) -> Result<()> {
-        let said = self.host_sh("h1", &format!("! swarm {line} 2>&1"))?;
-        ensure!(said.contains(words), "{line}: {said}");
-        Ok(())
-    }
-
-    fn says(&self, line: &str, words: &str) -> Result<String> {
-        wait_until(PATIENCE, &format!("{line} says {words:?}"), || {
-            let said = self.host_sh("h1", &format!("swarm {line} 2>&1; true"))?;
-            ensure!(said.contains(words), "{said}");
-            Ok(Some(said))
-        })
-    }
-
     fn server(&self, name: &str, host: &str, flags: &str) -> Result<()> {
         let flags = format!(
             "--stop-signal KILL --constraint node.hostname=={host} {flags} {}",
@@ -69,7 +45,7 @@ impl Steps for Cluster {
             .chain(["sh", "-c", SERVER, name])
             .collect();
         self.service("h1", name, 1, &args)?;
-        wait_until(PATIENCE, "it listens", || {
+        wait_until(WAIT_TIMEOUT, "it listens", || {
             self.fetch(name, "127.0.0.1").map(Some)
         })
         .map(drop)
@@ -107,7 +83,7 @@ impl Steps for Cluster {
     }
 
     fn reaches(&self, from: &str, to: &str) -> Result<()> {
-        wait_until(PATIENCE, &format!("{from} reaches {to}"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{from} reaches {to}"), || {
             Ok((self.fetch(from, to)? == format!("page-of-{to}")).then_some(()))
         })
     }
@@ -121,7 +97,7 @@ impl Steps for Cluster {
     }
 }
 
-/// A program in the background, until this is dropped.
+/// A background process, killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -131,7 +107,7 @@ impl Drop for Running {
     }
 }
 
-/// What passes the link of h1 during `work`, as text.
+/// Captures the traffic on h1's link during `work`, as text.
 fn captured(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<String> {
     let file = host_dir("h1").join("captured");
     let mut tcpdump = cluster.command("h1", "tcpdump")?;
@@ -150,13 +126,13 @@ fn captured(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<Stri
             .stderr(Stdio::piped())
             .spawn()?,
     );
-    let mut said = BufReader::new(tcpdump.0.stderr.take().context("a pipe")?).lines();
+    let mut output = BufReader::new(tcpdump.0.stderr.take().context("a pipe")?).lines();
     ensure!(
-        said.any(|line| line.is_ok_and(|line| line.contains("listening on"))),
+        output.any(|line| line.is_ok_and(|line| line.contains("listening on"))),
         "tcpdump has ended"
     );
     work()?;
-    wait_until(PATIENCE, "all is captured", || {
+    wait_until(WAIT_TIMEOUT, "all is captured", || {
         cluster.host_sh(
             "h1",
             "bash -c 'echo the-last-packet >/dev/udp/172.30.99.254/9'",
@@ -166,7 +142,7 @@ fn captured(cluster: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<Stri
     })
 }
 
-/// Has a host drop what arrives and fits this rule of nftables; "" ends that.
+/// Makes `host` drop incoming packets that match the nftables `rule`; "" removes the rule.
 fn firewall(cluster: &Cluster, host: &str, rule: &str) -> Result<()> {
     let verdict = if rule.is_empty() { "accept" } else { "drop" };
     let chain = "add table inet wall; add chain inet wall in { type filter hook prerouting priority -500; }; flush chain inet wall in";
@@ -186,15 +162,15 @@ fn signal_helper(cluster: &Cluster, host: &str, helper: &str, signal: &str) -> R
         .map(drop)
 }
 
-/// Makes a cluster of hosts that are not in one yet: h1 is the manager, at this address.
+/// Forms a cluster from an unformed lab, with h1 as the manager at the address `manager`.
 fn form(cluster: &Cluster, flags: &str, manager: &str) -> Result<()> {
-    cluster.typed(&format!("init {flags}"))?;
-    let token = cluster.typed("join-token -q worker")?;
+    cluster.cli("h1", &format!("init {flags}"))?;
+    let token = cluster.cli("h1", "join-token -q worker")?;
     for host in &cluster.hosts()[1..] {
         cluster.host_sh(
             host,
             &format!("swarm join --token {} {manager}:2377", token.trim()),
         )?;
     }
-    cluster.wait_ready(PATIENCE)
+    cluster.wait_ready(WAIT_TIMEOUT)
 }

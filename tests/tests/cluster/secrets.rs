@@ -4,12 +4,14 @@ use std::io::Write as _;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{host_dir, wait_until};
 
-/// Every place of the hosts where a value could have been left: disks, logs, arguments and environments of processes.
+use crate::support::Commands as _;
+
+/// Searches the hosts' disks and logs, and process arguments and environments, for `value`.
 fn places_with(value: &str, hosts: &[String]) -> Result<String> {
-    // Not as an argument: it would be found there.
+    // Pass the pattern in a file: as an argument it would match itself.
     let mut pattern = tempfile::NamedTempFile::new()?;
     write!(pattern, "{value}")?;
     let mut search = Command::new("sh");
@@ -39,36 +41,24 @@ fn a_secret_is_in_its_containers_only_and_new_data_replaces_them() -> Result<()>
         ),
     )?;
     let busybox = busybox();
-    let create = [
-        "--secret",
-        "password",
-        "--secret",
-        "source=password,target=/etc/app/key,uid=5,gid=6,mode=0400",
-        "--config",
-        "source=app.conf,target=/etc/app/conf",
-        "--env",
-        "A=b",
-        "--constraint",
-        "node.hostname==h2",
-        "--init",
-        &busybox,
-        "sleep",
-        "1000000",
-    ];
-    let web = cluster.service("h1", "web", 1, &create)?;
+    let create = format!("--secret password \
+         --secret source=password,target=/etc/app/key,uid=5,gid=6,mode=0400 \
+         --config source=app.conf,target=/etc/app/conf --env A=b \
+         --constraint node.hostname==h2 --init {busybox} sleep 1000000");
+    let web = cluster.create_service("h1", "web", 1, &create)?;
     let inside = |task: &str, script: &str| cluster.sh("h2", task, script);
-    let said = inside(
+    let output = inside(
         &web[0].name,
         "cat /run/secrets/password; echo; stat -c '%u %g %a' /etc/app/key /run/secrets/password; \
          stat -f -c %T /etc/app/key; cat /etc/app/conf; echo; echo x 2>/dev/null >/etc/app/conf || echo read-only",
     )?;
     let expected = format!("{old}\n5 6 400\n0 0 444\ntmpfs\nweb on h2: b\nread-only\n");
-    ensure!(said == expected, "{said}");
+    ensure!(output == expected, "{output}");
 
     let hosts = cluster.hosts();
     let left = places_with(old, &hosts)?;
     ensure!(left.is_empty(), "the secret is in {left}");
-    // It is found where it is.
+    // Check that the search finds a planted copy.
     cluster.host_sh("h1", &format!("printf %s {old} >/var/lib/swarm/proof"))?;
     ensure!(places_with(old, &hosts)?.contains("proof"));
     cluster.host_sh("h1", "rm /var/lib/swarm/proof")?;
@@ -80,7 +70,7 @@ fn a_secret_is_in_its_containers_only_and_new_data_replaces_them() -> Result<()>
         );
     }
 
-    let used = cluster.attempt("h1", &["swarm", "secret", "rm", "password"])?;
+    let used = cluster.try_cli("h1", "secret rm password")?;
     ensure!(
         used.0 == Some(1) && used.1.contains("is in use by the following service: web"),
         "{}",
@@ -90,11 +80,11 @@ fn a_secret_is_in_its_containers_only_and_new_data_replaces_them() -> Result<()>
         "h1",
         &format!("printf %s {new} | swarm secret update password -"),
     )?;
-    wait_until(PATIENCE, "the task has the new value", || {
+    wait_until(WAIT_TIMEOUT, "the task has the new value", || {
         let tasks = cluster.tasks("h1", "web")?;
         let found = tasks.iter().any(|task| {
-            let said = inside(&task.name, "cat /run/secrets/password");
-            said.is_ok_and(|said| said == new)
+            let output = inside(&task.name, "cat /run/secrets/password");
+            output.is_ok_and(|output| output == new)
         });
         Ok(found.then_some(()))
     })?;

@@ -1,10 +1,13 @@
-//! Stacks: a Compose file as a whole, its order, and the way back.
+//! Stacks: deploying a Compose file as a whole, start order and undo.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 
-/// A shop: its database must be healthy before the job that fills it, and that must end before the pages are shown.
+use crate::support::Commands as _;
+
+/// Returns a Compose file in which a job waits for a healthy database, and a web server for the
+/// job.
 fn file(images: (&str, &str), pages: &str) -> String {
     let (busybox, nginx) = images;
     format!(
@@ -39,7 +42,7 @@ configs: {{settings: {{content: "pages={pages}"}}}}
 }
 
 #[test]
-fn a_stack_starts_in_its_order_and_is_changed_and_taken_back_as_a_whole() -> Result<()> {
+fn stack_starts_in_order_and_is_updated_and_undone_as_a_whole() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let (busybox, nginx) = (busybox(), nginx());
     let write = |pages: &str| {
@@ -58,41 +61,35 @@ fn a_stack_starts_in_its_order_and_is_changed_and_taken_back_as_a_whole() -> Res
     );
     let (_, none) = stack("ls --format '{{.Name}}'")?;
     ensure!(none.is_empty(), "a dry run has made something: {none}");
-    let (code, said) = stack("deploy -c shop.yaml --detach=false shop")?;
+    let (code, output) = stack("deploy -c shop.yaml --detach=false shop")?;
     ensure!(
-        code == Some(0) && said.contains("Creating service shop_web"),
-        "{said}"
+        code == Some(0) && output.contains("Creating service shop_web"),
+        "{output}"
     );
     let filled = cluster.host_sh("h1", "cat /var/lib/swarm/volumes/shop_data/_data/filled || find / -name filled 2>/dev/null | head -n 1 | xargs cat")?;
     ensure!(filled.trim() == "pages=10", "{filled}");
-    // Each began to run after what it waits for.
-    let tasks = cluster.swarm("h1", &["stack", "ps", "--format", "{{.Name}}", "shop"])?;
+    // Each service has one task: none started before its dependencies and failed.
+    let tasks = cluster.cli("h1", "stack ps --format {{.Name}} shop")?;
     ensure!(tasks.lines().count() == 3, "{tasks}");
 
     write("20")?;
-    let (code, said) = stack("deploy -c shop.yaml --detach=false shop")?;
+    let (code, output) = stack("deploy -c shop.yaml --detach=false shop")?;
     let changes = [
         "Updating config shop_settings (data)",
         "Updating service shop_web (env)",
     ];
     ensure!(
-        code == Some(0) && changes.iter().all(|change| said.contains(change)),
-        "{said}"
+        code == Some(0) && changes.iter().all(|change| output.contains(change)),
+        "{output}"
     );
-    let (code, said) = stack("undo shop")?;
+    let (code, output) = stack("undo shop")?;
     ensure!(
-        code == Some(0) && said.contains("Updating service shop_web (env)"),
-        "{said}"
+        code == Some(0) && output.contains("Updating service shop_web (env)"),
+        "{output}"
     );
-    let env = cluster.swarm(
+    let env = cluster.cli(
         "h1",
-        &[
-            "service",
-            "inspect",
-            "--format",
-            "{{.Spec.TaskTemplate.ContainerSpec.Env}}",
-            "shop_web",
-        ],
+        "service inspect --format {{.Spec.TaskTemplate.ContainerSpec.Env}} shop_web",
     )?;
     ensure!(env.contains("PAGES=10"), "{env}");
     let (_, history) = stack("history --format '{{.Deployment}} {{.Note}}' shop")?;
@@ -101,39 +98,33 @@ fn a_stack_starts_in_its_order_and_is_changed_and_taken_back_as_a_whole() -> Res
         "{history:?}"
     );
 
-    // One that cannot be honoured names its place, and changes nothing.
+    // An unsupported key is reported with its line, and nothing changes.
     let text = file((&busybox, &nginx), "30").replace(
         "    init: true\n",
         "    init: true\n    storage_opt: {size: 1g}\n",
     );
     std::fs::write(swarm_tests::lab::host_dir("h1").join("run/shop.yaml"), text)?;
-    let (code, said) = stack("deploy -c shop.yaml shop")?;
+    let (code, output) = stack("deploy -c shop.yaml shop")?;
     ensure!(
-        code == Some(1) && said.contains("shop.yaml:8") && said.contains("storage_opt"),
-        "{said}"
+        code == Some(1) && output.contains("shop.yaml:8") && output.contains("storage_opt"),
+        "{output}"
     );
-    let (code, said) = stack("rm --detach=false shop")?;
+    let (code, output) = stack("rm --detach=false shop")?;
     ensure!(
-        code == Some(0) && said.contains("Removing network shop_default"),
-        "{said}"
+        code == Some(0) && output.contains("Removing network shop_default"),
+        "{output}"
     );
-    let left = cluster.swarm(
+    let left = cluster.cli(
         "h1",
-        &[
-            "network",
-            "ls",
-            "-q",
-            "--filter",
-            "label=com.docker.stack.namespace=shop",
-        ],
+        "network ls -q --filter label=com.docker.stack.namespace=shop",
     )?;
     ensure!(left.is_empty(), "{left}");
     Ok(())
 }
 
-/// Stacks of the kinds that people publish: each is deployed as it is written, and does its work.
+/// Deploys typical published stacks unmodified, and checks that each works.
 #[test]
-fn published_kinds_of_stacks_work() -> Result<()> {
+fn typical_published_stacks_work() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
     let there = swarm_tests::lab::host_dir("h1").join("run/stacks");
     let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/cases/stacks");
@@ -156,21 +147,21 @@ fn published_kinds_of_stacks_work() -> Result<()> {
     for name in &names {
         let check = format!("cd /run/swarm/stacks/{name} && bash -eo pipefail check 2>&1");
         wait_until(
-            PATIENCE * 2,
+            WAIT_TIMEOUT * 2,
             &format!("the stack {name} does its work"),
             || cluster.host_sh("h1", &check).map(Some),
         )?;
     }
     for name in &names {
-        cluster.swarm("h1", &["stack", "rm", name])?;
+        cluster.cli("h1", &format!("stack rm {name}"))?;
     }
-    let left = cluster.swarm("h1", &["service", "ls", "-q"])?;
+    let left = cluster.cli("h1", "service ls -q")?;
     ensure!(left.is_empty(), "{left}");
     Ok(())
 }
 
 #[test]
-fn the_same_file_again_replaces_nothing_whichever_command_deploys_it() -> Result<()> {
+fn redeploying_the_same_file_with_either_cli_replaces_nothing() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let file = "{version: '3.8',
         services: {web: {image: nginx, secrets: [key], configs: [page]}, plain: {image: nginx, networks: [own]}},

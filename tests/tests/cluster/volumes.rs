@@ -1,26 +1,19 @@
-//! Named volumes of services: filled from the image, and where the data is there the task is.
+//! Named volumes of services: a task is scheduled on the node that has its data.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{REGISTRY, wait_until};
 use swarm_tests::load::container_pid;
+
+use crate::support::Commands as _;
 
 #[test]
 fn a_task_goes_back_to_its_volume_and_waits_for_its_node() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     let busybox = busybox();
     let mount = "source=data,target=/data,volume-label=a=b";
-    let create = [
-        "--mount",
-        mount,
-        "--constraint",
-        "node.role==worker",
-        "--init",
-        &busybox,
-        "sleep",
-        "1000000",
-    ];
-    let db = cluster.service("h1", "db", 1, &create)?;
+    let create = format!("--mount {mount} --constraint node.role==worker --init {busybox} sleep 1000000");
+    let db = cluster.create_service("h1", "db", 1, &create)?;
     let (home, name) = (db[0].node.clone(), db[0].name.clone());
     cluster.sh(&home, &name, "echo kept >/data/file")?;
     let volumes = cluster.host_sh(
@@ -28,33 +21,33 @@ fn a_task_goes_back_to_its_volume_and_waits_for_its_node() -> Result<()> {
         "swarm volume ls --filter label=a=b --format '{{.Name}}'",
     )?;
     ensure!(volumes == "data\n", "{volumes}");
-    let (code, said) = cluster.attempt(&home, &["swarm", "volume", "rm", "data"])?;
+    let (code, output) = cluster.try_cli(&home, "volume rm data")?;
     ensure!(
-        code == Some(1) && said.contains("volume is in use"),
-        "{said}"
+        code == Some(1) && output.contains("volume is in use"),
+        "{output}"
     );
 
-    // Three times, since chance would lead back half of the time.
+    // Repeat three times: random placement would pick the same node half of the time.
     for _ in 0..3 {
-        cluster.swarm("h1", &["service", "update", "-q", "--force", "db"])?;
+        cluster.cli("h1", "service update -q --force db")?;
         let now = cluster.wait_running("h1", "db", 1)?;
         ensure!(now[0].node == home, "{now:?}");
         ensure!(cluster.sh(&home, &now[0].name, "cat /data/file")? == "kept\n");
     }
-    // Elsewhere it would find nothing: it waits, and says for what.
-    cluster.swarm("h1", &["node", "update", "--availability", "drain", &home])?;
-    let said = format!("its volumes are on {home}: no suitable node (1 node is drained)");
-    wait_until(PATIENCE, "it says where its volumes are", || {
-        let tasks = cluster.swarm("h1", &["service", "ps", "--no-trunc", "db"])?;
-        Ok(tasks.contains(&said).then_some(()))
+    // No other node has the data, so the task stays pending and reports why.
+    cluster.cli("h1", &format!("node update --availability drain {home}"))?;
+    let reason = format!("its volumes are on {home}: no suitable node (1 node is drained)");
+    wait_until(WAIT_TIMEOUT, "the task reports where its volumes are", || {
+        let tasks = cluster.cli("h1", "service ps --no-trunc db")?;
+        Ok(tasks.contains(&reason).then_some(()))
     })?;
-    cluster.swarm("h1", &["node", "update", "--availability", "active", &home])?;
+    cluster.cli("h1", &format!("node update --availability active {home}"))?;
     let now = cluster.wait_running("h1", "db", 1)?;
     ensure!(cluster.sh(&home, &now[0].name, "cat /data/file")? == "kept\n");
-    // Whoever gives the node up gives its volumes up.
+    // Removing the node gives up its volumes.
     cluster.stop(&home)?;
-    cluster.swarm("h1", &["node", "rm", "--force", &home])?;
-    wait_until(PATIENCE, "it runs elsewhere", || {
+    cluster.cli("h1", &format!("node rm --force {home}"))?;
+    wait_until(WAIT_TIMEOUT, "it runs elsewhere", || {
         let tasks = cluster.tasks("h1", "db")?;
         Ok(tasks.iter().any(|task| task.node != home).then_some(()))
     })?;
@@ -66,49 +59,24 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     let mut cluster = Cluster::up(3, 1)?;
     let image = format!("{REGISTRY}/postgres");
     cluster.host_sh("h1", "printf hunter2 | swarm secret create password -")?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    let args = [
-        "--secret",
-        "password",
-        "--env",
-        "POSTGRES_PASSWORD_FILE=/run/secrets/password",
-        "--mount",
-        "source=pgdata,target=/var/lib/postgresql/data",
-        "--health-cmd",
-        "pg_isready -q -h 127.0.0.1",
-        "--health-interval",
-        "500ms",
-        "--health-start-period",
-        "1m",
-        "--restart-delay",
-        "100ms",
-        "--network",
-        "net",
-        "--constraint",
-        "node.role==worker",
-        &image,
-    ];
-    let db = cluster.service("h1", "db", 1, &args)?;
+    cluster.cli("h1", "network create --driver overlay net")?;
+    let args = format!("--secret password --env POSTGRES_PASSWORD_FILE=/run/secrets/password \
+         --mount source=pgdata,target=/var/lib/postgresql/data \
+         --health-cmd 'pg_isready -q -h 127.0.0.1' --health-interval 500ms \
+         --health-start-period 1m --restart-delay 100ms --network net \
+         --constraint node.role==worker {image}");
+    let db = cluster.create_service("h1", "db", 1, &args)?;
     let home = db[0].node.clone();
-    let args = [
-        "--network",
-        "net",
-        "--constraint",
-        "node.hostname==h1",
-        "--init",
-        &image,
-        "sleep",
-        "1000000",
-    ];
-    let client = cluster.service("h1", "client", 1, &args)?.remove(0).name;
-    let ask = |question: &str| {
+    let args = format!("--network net --constraint node.hostname==h1 --init {image} sleep 1000000");
+    let client = cluster.create_service("h1", "client", 1, &args)?.remove(0).name;
+    let query = |question: &str| {
         let script = format!(
             "PGPASSWORD=hunter2 PGCONNECT_TIMEOUT=3 psql -h db -U postgres -At -c '{question}'"
         );
         cluster.sh("h1", &client, &script)
     };
-    ask("create table kept (n int); insert into kept select generate_series(1, 1000)")?;
-    // Whoever does not know the password gets nothing.
+    query("create table kept (n int); insert into kept select generate_series(1, 1000)")?;
+    // A wrong password is rejected.
     let refused = cluster.sh(
         "h1",
         &client,
@@ -123,14 +91,14 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     cluster.kill(&home)?;
     cluster.host_sh(&home, &format!("kill -9 {first}"))?;
     cluster.start(&home)?;
-    let ask = |question: &str| {
+    let query = |question: &str| {
         let script = format!(
             "PGPASSWORD=hunter2 PGCONNECT_TIMEOUT=3 psql -h db -U postgres -At -c '{question}'"
         );
         cluster.sh("h1", &client, &script)
     };
-    let count = wait_until(PATIENCE, "its client finds it again by name", || {
-        Ok(ask("select count(*) from kept").ok())
+    let count = wait_until(WAIT_TIMEOUT, "its client finds it again by name", || {
+        Ok(query("select count(*) from kept").ok())
     })?;
     ensure!(count == "1000\n", "{count}");
     let now = cluster.wait_running("h1", "db", 1)?;

@@ -1,15 +1,15 @@
-//! Image archives of other builders: `docker load`, then the files of a container against those that the layers describe.
+//! Loads image archives of other builders and compares a container's files with their layers.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::Cluster;
+use swarm_tests::compare::samples;
 use swarm_tests::compare::archive::{self, Node};
 use swarm_tests::compare::images::Storage;
-use swarm_tests::compare::samples;
 use swarm_tests::lab::IMAGE_DIR;
 
-/// What the engine provides in every container, whatever the image has there.
+/// Paths that the engine provides in every container, regardless of the image.
 const PROVIDED: [&str; 8] = [
     ".dockerenv",
     "dev",

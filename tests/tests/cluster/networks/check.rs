@@ -1,4 +1,4 @@
-//! Faults of a network, made on purpose: each is named.
+//! `swarm net check` and `swarm status` diagnose injected network faults.
 
 use std::time::{Duration, Instant};
 
@@ -6,35 +6,36 @@ use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
 
 use super::{Steps as _, firewall, signal_helper};
+use crate::support::Commands as _;
 
 const CHECK: &str = "net check web → db:80";
 
 fn web_and_db(flags: &str) -> Result<Cluster> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
-    cluster.typed(&format!("network create --subnet 10.77.0.0/24 {flags} net"))?;
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
+    cluster.cli("h1", &format!("network create --subnet 10.77.0.0/24 {flags} net"))?;
     cluster.server("web", "h1", "--network net")?;
     cluster.server("db", "h2", "--network net")?;
-    cluster.says(CHECK, "All is well")?;
+    cluster.wait_output("h1", CHECK, "All is well")?;
     Ok(cluster)
 }
 
-/// The first line of one check begins with the hop, and has the cause.
-fn named(cluster: &Cluster, hop: &str, cause: &str) -> Result<()> {
-    let told = cluster.says(CHECK, "")?;
-    let first = told.lines().next().unwrap_or_default();
+/// Checks that the first line of the check's output starts with `hop` and contains `cause`.
+fn ensure_diagnosis(cluster: &Cluster, hop: &str, cause: &str) -> Result<()> {
+    let report = cluster.wait_output("h1", CHECK, "")?;
+    let first = report.lines().next().unwrap_or_default();
     ensure!(
         first.starts_with(hop) && first.contains(cause),
-        "not {hop}, {cause}:\n{told}"
+        "not {hop}, {cause}:\n{report}"
     );
     Ok(())
 }
 
 #[test]
-fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
+fn faults_within_nodes_are_diagnosed_and_managed_objects_are_repaired() -> Result<()> {
     let cluster = web_and_db("")?;
     cluster.server("thief", "h1", "--network net")?;
-    cluster.refuses("net check web db:82", "nothing listens on port 82")?;
+    cluster.cli_fails("h1", "net check web db:82", "nothing listens on port 82")?;
     for (service, fault, undo, hop, cause) in [
         (
             "thief",
@@ -87,9 +88,9 @@ fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
         ),
     ] {
         cluster.inside(service, fault)?;
-        named(&cluster, &format!("Broken at {hop}"), cause)?;
+        ensure_diagnosis(&cluster, &format!("Broken at {hop}"), cause)?;
         cluster.inside(service, undo)?;
-        cluster.says(CHECK, "All is well")?;
+        cluster.wait_output("h1", CHECK, "All is well")?;
     }
     for (fault, cause) in [
         (
@@ -103,50 +104,50 @@ fn faults_within_nodes_are_named_and_what_is_ours_is_mended() -> Result<()> {
             "h1",
             &format!("nsenter --net=$(echo /run/swarm/netns/net-*) {fault}"),
         )?;
-        // Without anybody asking.
-        cluster.says("status", cause)?;
-        ensure!(cluster.typed(CHECK)?.contains(cause));
+        // The node detects the fault without a manual check.
+        cluster.wait_output("h1", "status", cause)?;
+        ensure!(cluster.cli("h1", CHECK)?.contains(cause));
     }
     cluster.inside("web", "nft flush ruleset")?;
-    cluster.says(CHECK, "Repaired at balancer on h1")?;
+    cluster.wait_output("h1", CHECK, "Repaired at balancer on h1")?;
     signal_helper(&cluster, "h1", "names", "STOP")?;
-    named(&cluster, "Broken at name on h1", "does not respond")?;
+    ensure_diagnosis(&cluster, "Broken at name on h1", "does not respond")?;
     cluster.reaches("web", "db")
 }
 
 #[test]
-fn a_path_that_is_broken_is_in_the_status_within_ten_seconds() -> Result<()> {
+fn broken_path_appears_in_status_within_ten_seconds() -> Result<()> {
     let cluster = web_and_db("")?;
     firewall(&cluster, "h2", "udp dport 4789")?;
     let begin = Instant::now();
-    let told = cluster.says("status", "does not respond on UDP port 4789")?;
+    let report = cluster.wait_output("h1", "status", "does not respond on UDP port 4789")?;
     ensure!(
         begin.elapsed() < Duration::from_secs(10),
         "after {:?}",
         begin.elapsed()
     );
-    ensure!(told.contains("through every firewall"), "{told}");
-    named(&cluster, "Broken at path", "UDP port 4789")?;
+    ensure!(report.contains("through every firewall"), "{report}");
+    ensure_diagnosis(&cluster, "Broken at path", "UDP port 4789")?;
     firewall(&cluster, "h2", "")?;
-    cluster.says("net check", "All is well")?;
-    cluster.typed("status")?;
+    cluster.wait_output("h1", "net check", "All is well")?;
+    cluster.cli("h1", "status")?;
     firewall(&cluster, "h2", "udp dport 4789 numgen inc mod 3 0")?;
-    cluster.says("net check web db", "small packets were lost")?;
+    cluster.wait_output("h1", "net check web db", "small packets were lost")?;
     firewall(&cluster, "h2", "")?;
     cluster.host_sh("h2", "nft 'table inet theirs { chain passing { type filter hook forward priority 0; policy drop; }; }'")?;
-    cluster.says("net check", "Broken at route on h2")?;
+    cluster.wait_output("h1", "net check", "Broken at route on h2")?;
     cluster.host_sh("h2", "nft delete table inet theirs")?;
-    cluster.says("net check", "All is well")?;
-    // The agent's connection still has its way.
+    cluster.wait_output("h1", "net check", "All is well")?;
+    // Keep a route for the agent's TCP connection.
     cluster.host_sh("h1", "ip route add 172.30.99.0/24 dev eth0 table 7 && ip rule add ipproto tcp table 7 && ip route add blackhole 172.30.99.2")?;
-    named(&cluster, "Broken at route on h1", "no route to h2")
+    ensure_diagnosis(&cluster, "Broken at route on h1", "no route to h2")
 }
 
 #[test]
 fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
     for (flags, overhead) in [("", 50), ("--opt encrypted", 110)] {
         let cluster = web_and_db(flags)?;
-        // WireGuard fills its packets up to 16 bytes.
+        // WireGuard pads its packets to a multiple of 16 bytes.
         let passes = 1340;
         firewall(
             &cluster,
@@ -154,8 +155,7 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
             &format!("meta l4proto udp ip length gt {passes}"),
         )?;
         let mtu = passes - overhead;
-        cluster.says(
-            CHECK,
+        cluster.wait_output("h1", CHECK,
             &format!("Repaired at mtu on h1: packets of more than {mtu} bytes"),
         )?;
         cluster.inside(
@@ -163,7 +163,7 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
             &format!("ip route | grep 'mtu {mtu}'; ping -c 1 -w 10 -s 1300 10.77.0.5"),
         )?;
         firewall(&cluster, "h2", "")?;
-        cluster.says(CHECK, "All is well")?;
+        cluster.wait_output("h1", CHECK, "All is well")?;
         cluster.inside("web", "! ip route | grep mtu")?;
     }
     Ok(())

@@ -1,26 +1,27 @@
 //! Encrypted networks.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured, firewall, form, signal_helper};
+use crate::support::Commands as _;
 
-/// The keys that the nodes know of each other.
+/// Returns the WireGuard keys that the nodes have for each other.
 fn keys(cluster: &Cluster) -> Result<Vec<String>> {
-    let told = cluster.typed("net check a b")?;
-    Ok(told
+    let report = cluster.cli("h1", "net check a b")?;
+    Ok(report
         .lines()
         .filter_map(|line| Some(line.split_once(", key ")?.1.to_owned()))
         .collect())
 }
 
 #[test]
-fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunnel() -> Result<()> {
+fn encrypted_network_never_uses_cleartext_even_if_its_tunnel_fails() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
-    cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
-    cluster.typed("network create --opt encrypted --ipv6 sealed")?;
-    cluster.typed("network create open")?;
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
+    cluster.cli("h1", "network create --opt encrypted --ipv6 sealed")?;
+    cluster.cli("h1", "network create open")?;
     cluster.server("a", "h1", "--network sealed --network open")?;
     cluster.server("b", "h2", "--network sealed")?;
     cluster.server("c", "h2", "--network open")?;
@@ -33,10 +34,10 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
             "nsenter --net=/run/swarm/mesh/encrypted ip link del swarm-tunnel",
         )?;
         cluster.reaches("b", "a")?;
-        // Without its route a container does not fall back on its way out.
+        // Without its overlay route, a container does not fall back to its egress interface.
         cluster.inside("a", "ip route del 10.0.0.0/24 dev eth0; bash -c 'echo page-of-a >/dev/udp/10.0.0.5/9' || true; ip route add 10.0.0.0/24 dev eth0")?;
         if cluster
-            .says("net check a b", "completed a handshake with")?
+            .wait_output("h1", "net check a b", "completed a handshake with")?
             .contains("helper process")
         {
             signal_helper(&cluster, "h1", "tunnel", "STOP")?;
@@ -51,7 +52,7 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
         !seen.contains("page-of-a") && !seen.contains("page-of-b") && !seen.contains("vni 4096")
     );
 
-    // Nor is anything taken in the clear.
+    // Unencrypted packets are not accepted either.
     let (a, b) = (&cluster.addrs("a")?[0], &cluster.addrs("b")?[0]);
     let mac = cluster.inside("b", "ip -o link show eth0 | grep -o '02:42[^ ]*'")?;
     let pings = || cluster.inside("b", "nstat -asz IcmpInEchos");
@@ -62,8 +63,8 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
     ))?;
     ensure!(pings()? == before, "a forged packet has arrived");
 
-    // Without swarmd, and over its start, no packet is lost.
-    cluster.says("net check a b", "All is well")?;
+    // No packet is lost while swarmd is down or starting.
+    cluster.wait_output("h1", "net check a b", "All is well")?;
     let old = keys(&cluster)?;
     cluster.kill("h2")?;
     ensure!(cluster.fetch("a", "b")? == "page-of-b");
@@ -77,18 +78,18 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
         (1..=250).all(|number| pinged.contains(&format!("icmp_seq={number} ttl"))),
         "{pinged}"
     );
-    cluster.says("net check a b", "All is well")?;
+    cluster.wait_output("h1", "net check a b", "All is well")?;
     ensure!(old.len() == 2 && keys(&cluster)? == old);
 
-    cluster.typed("network update --rotate-keys sealed")?;
-    wait_until(PATIENCE, "both have new keys", || {
+    cluster.cli("h1", "network update --rotate-keys sealed")?;
+    wait_until(WAIT_TIMEOUT, "both have new keys", || {
         let new = keys(&cluster)?;
         Ok((new.len() == 2 && new.iter().all(|key| !old.contains(key))).then_some(()))
     })?;
-    cluster.refuses("network update --rotate-keys open", "not encrypted")?;
+    cluster.cli_fails("h1", "network update --rotate-keys open", "not encrypted")?;
 
-    cluster.typed("service rm b c")?;
-    wait_until(PATIENCE, "no trace is left", || {
+    cluster.cli("h1", "service rm b c")?;
+    wait_until(WAIT_TIMEOUT, "no trace is left", || {
         cluster
             .host_sh(
                 "h2",
@@ -100,9 +101,9 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_whatever_becomes_of_its_tunne
 }
 
 #[test]
-fn a_node_behind_nat_takes_part_and_a_closed_port_is_named() -> Result<()> {
+fn node_behind_nat_works_and_a_closed_port_is_reported() -> Result<()> {
     let cluster = Cluster::unformed(2)?;
-    // The switch is the router of h2, and nobody else reaches its address.
+    // The switch is h2's NAT router, so no other node can reach h2's address.
     cluster.in_switch(
         "ip link set h2 nomaster && ip address add 192.168.7.1/24 dev h2 && sysctl -qw net.ipv4.ip_forward=1 &&
          nft 'add table ip home; add chain ip home out { type nat hook postrouting priority 100; };
@@ -112,22 +113,22 @@ fn a_node_behind_nat_takes_part_and_a_closed_port_is_named() -> Result<()> {
     cluster.host_sh("h2", "ip address flush eth0 && ip address add 192.168.7.2/24 dev eth0 && ip route add default via 192.168.7.1")?;
     form(&cluster, "--data-path-port 7000", "172.30.99.1")?;
     firewall(&cluster, "h1", "udp dport 7001")?;
-    cluster.typed("network create --ingress --opt encrypted ingress")?;
-    cluster.typed("network create --opt encrypted sealed")?;
+    cluster.cli("h1", "network create --ingress --opt encrypted ingress")?;
+    cluster.cli("h1", "network create --opt encrypted sealed")?;
     cluster.server("a", "h1", "--network sealed")?;
     cluster.server("b", "h2", "--network sealed --publish 8080:80")?;
-    let told = cluster.says("status", "no WireGuard handshake with h2")?;
-    ensure!(told.contains("let UDP port 7001 through"), "{told}");
-    cluster.says("net check a b", "Broken at encryption")?;
+    let report = cluster.wait_output("h1", "status", "no WireGuard handshake with h2")?;
+    ensure!(report.contains("let UDP port 7001 through"), "{report}");
+    cluster.wait_output("h1", "net check a b", "Broken at encryption")?;
     let refused = cluster.fetch("a", "b").expect_err("it is not ready for h1");
     ensure!(refused.to_string().contains("refused"), "{refused}");
     firewall(&cluster, "h1", "")?;
     cluster.reaches("a", "b")?;
-    cluster.says("net check a b", "completed a handshake with h2 at 172.30.99.254:")?;
+    cluster.wait_output("h1", "net check a b", "completed a handshake with h2 at 172.30.99.254:")?;
     ensure!(cluster.in_switch("curl -sSm 5 172.30.99.1:8080")? == "page-of-b\n");
     let old = keys(&cluster)?;
-    cluster.typed("network update --rotate-keys sealed")?;
-    wait_until(PATIENCE, "they have new keys", || {
+    cluster.cli("h1", "network update --rotate-keys sealed")?;
+    wait_until(WAIT_TIMEOUT, "they have new keys", || {
         Ok(keys(&cluster)?
             .iter()
             .all(|key| !old.contains(key))

@@ -1,22 +1,23 @@
-//! Who may talk to whom.
+//! Network policies: which services may connect to each other.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured};
+use crate::support::Commands as _;
 
 #[test]
-fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> Result<()> {
+fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
-    cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
-    cluster.typed("network create --ipv6 net")?;
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
+    cluster.cli("h1", "network create --ipv6 net")?;
     for (name, host) in [("web", "h1"), ("db", "h2"), ("near", "h2"), ("far", "h1")] {
         cluster.server(name, host, "--network net")?;
     }
     cluster.reaches("far", "db")?;
     let (web, db) = (cluster.addrs("web")?, cluster.addrs("db")?);
-    // How many pings have arrived after one of each family under the address of web.
+    // Sends an IPv4 and an IPv6 ping with web's address spoofed, and returns db's ping counters.
     let forge = |cluster: &Cluster, by: &str| {
         let mac = cluster.inside("db", "ip -o link show eth0 | grep -o '02:42[^ ]*'")?;
         for (from, to) in web.iter().zip(&db) {
@@ -38,10 +39,10 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
         "without a policy it works"
     );
 
-    cluster.refuses("network update --allow web- net", "in quotes")?;
-    cluster.typed("network update --allow 'web->db:80' net")?;
+    cluster.cli_fails("h1", "network update --allow web- net", "in quotes")?;
+    cluster.cli("h1", "network update --allow 'web->db:80' net")?;
     let closed = |cluster: &Cluster, from: &str, url: &str| {
-        wait_until(PATIENCE, &format!("{from} is refused at {url}"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{from} is refused at {url}"), || {
             Ok(cluster
                 .fetch(from, url)
                 .err()
@@ -57,21 +58,21 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
     }
     closed(&cluster, "db", "web")?;
     cluster.inside("db", "ping -c 1 172.30.99.254")?;
-    // Rules and counts outlast the agent.
+    // Rules and counters survive a restart of the agent.
     cluster.kill("h2")?;
     cluster.start("h2")?;
-    cluster.says("net check", "2 × web->db:81/tcp on net")?;
+    cluster.wait_output("h1", "net check", "2 × web->db:81/tcp on net")?;
     for by in ["far", "near"] {
-        ensure!(forge(&cluster, by)? == "1 1\n", "{by} passes for web");
+        ensure!(forge(&cluster, by)? == "1 1\n", "{by} can spoof web");
     }
-    // Nor by VXLAN of its own making, over its way out.
+    // A task cannot bypass the policy with its own VXLAN packets over the egress interface.
     cluster.inside("far", &format!("ip link add own up type vxlan id 4096 dstport 4789 remote 172.30.99.2; ip route add {} dev own; ip link set own arp off; ip neighbour add {0} dev own lladdr ff:ff:ff:ff:ff:ff", db[0]))?;
     ensure!(
         forge(&cluster, "far")? == "1 1\n",
         "far writes into the network"
     );
     cluster.inside("far", "ip link del own")?;
-    // Nor does it read the network's frames, by having its node take them for answers.
+    // Nor can it receive overlay frames by making its node treat them as replies.
     let seen = captured(&cluster, || {
         let send = "import socket\nfor port in 4789, 4788:\n s = socket.socket(type=socket.SOCK_DGRAM); s.bind((\"\", port)); s.sendto(b\"from-%d\" % port, (\"172.30.99.2\", 50000))";
         cluster
@@ -86,45 +87,44 @@ fn a_policy_lets_in_whom_it_names_counts_the_others_and_cannot_be_tricked() -> R
         "run --rm {} sh -c 'timeout 1 nslookup -port=4789 made-by-hand 172.30.99.2; timeout 1 nslookup -port=4788 harmless 172.30.99.2; true'",
         busybox()
     );
-    let seen = captured(&cluster, || cluster.typed(&own).map(drop))?;
+    let seen = captured(&cluster, || cluster.cli("h1", &own).map(drop))?;
     ensure!(
         seen.contains("harmless") && !seen.contains("made-by-hand"),
         "{seen}"
     );
-    cluster.says("net check near db:80", "--allow 'near->db:80' net")?;
-    cluster.typed("net check web db:80")?;
+    cluster.wait_output("h1", "net check near db:80", "--allow 'near->db:80' net")?;
+    cluster.cli("h1", "net check web db:80")?;
 
     cluster.inside("db", "nft insert rule ip swarm-policy callers accept")?;
-    cluster.says("net check web db:80", "Repaired at policy")?;
+    cluster.wait_output("h1", "net check web db:80", "Repaired at policy")?;
     closed(&cluster, "near", &db[0])?;
 
-    // A task that waits for its turn in an update keeps its rights.
+    // A task that an update has not replaced yet keeps its access.
     cluster.server("old", "h1", "--network net")?;
-    cluster.typed("network update --allow 'old->db:80' net")?;
+    cluster.cli("h1", "network update --allow 'old->db:80' net")?;
     let task = cluster.tasks("h1", "old")?.remove(0).id;
-    cluster.typed(
-        "service update -d --network-rm net --update-order start-first --reserve-memory 900g old",
+    cluster.cli("h1", "service update -d --network-rm net --update-order start-first --reserve-memory 900g old",
     )?;
-    cluster.typed("network update --allow 'near->db:81' net")?;
-    wait_until(PATIENCE, "db has the newest rules", || {
+    cluster.cli("h1", "network update --allow 'near->db:81' net")?;
+    wait_until(WAIT_TIMEOUT, "db has the newest rules", || {
         cluster.fetch("near", "db:81").map(Some)
     })?;
     cluster.sh("h1", &task, "timeout 5 wget -qO- http://db")?;
 
-    // A new task of web is let in.
-    cluster.typed("service update --force --update-monitor 1ms web")?;
+    // A new task of web is allowed.
+    cluster.cli("h1", "service update --force --update-monitor 1ms web")?;
     cluster.reaches("web", "db")?;
-    cluster.typed("network update --allow-rm 'web->db:80/tcp' net")?;
+    cluster.cli("h1", "network update --allow-rm 'web->db:80/tcp' net")?;
     closed(&cluster, "web", "db")?;
-    cluster.typed("network update --allow-all net")?;
+    cluster.cli("h1", "network update --allow-all net")?;
     cluster.reaches("near", "db")
 }
 
 #[test]
-fn a_rule_that_is_taken_back_ends_a_stream_of_datagrams() -> Result<()> {
+fn removing_a_rule_ends_its_udp_flows() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.typed("network create net")?;
-    cluster.typed("network update --allow 'tv->cam:5000/udp' --allow 'tv->cam:5001/udp' net")?;
+    cluster.cli("h1", "network create net")?;
+    cluster.cli("h1", "network update --allow 'tv->cam:5000/udp' --allow 'tv->cam:5001/udp' net")?;
     for name in ["tv", "cam"] {
         cluster.server(name, "h1", "--network net")?;
     }
@@ -135,33 +135,33 @@ fn a_rule_that_is_taken_back_ends_a_stream_of_datagrams() -> Result<()> {
         );
         cluster.inside(by, &format!("/usr/bin/python3 -c '{script}'"))
     };
-    // One datagram opens each stream. An answer that is not let out fails for its sender.
+    // One datagram opens each flow. A blocked reply fails at its sender.
     let arrived = || cluster.inside("cam", "nstat -asz UdpNoPorts | awk 'NR > 1 {print $2}'");
     for port in [5000, 5001] {
         let before = arrived()?;
-        wait_until(PATIENCE, "the stream is open", || {
+        wait_until(WAIT_TIMEOUT, "the stream is open", || {
             send("tv", 6000, cam, port)?;
             Ok((arrived()? != before).then_some(()))
         })?;
         send("cam", port, tv, 6000)?;
     }
-    cluster.typed("network update --allow-rm 'tv->cam:5000/udp' net")?;
-    wait_until(PATIENCE, "the stream has ended", || {
+    cluster.cli("h1", "network update --allow-rm 'tv->cam:5000/udp' net")?;
+    wait_until(WAIT_TIMEOUT, "the stream has ended", || {
         let refused = send("cam", 5000, tv, 6000).err();
         Ok(refused.filter(|error| error.to_string().contains("not permitted")))
     })?;
     send("tv", 6000, cam, 5001)?;
     send("cam", 5001, tv, 6000)?;
-    // A rule for the other direction counts, although tv has sent first.
-    cluster.typed("network update --allow 'cam->tv:6000/udp' net")?;
-    wait_until(PATIENCE, "cam may send by itself", || {
+    // A rule for the opposite direction applies, although tv sent first.
+    cluster.cli("h1", "network update --allow 'cam->tv:6000/udp' net")?;
+    wait_until(WAIT_TIMEOUT, "cam may send by itself", || {
         send("cam", 5000, tv, 6000).map(Some)
     })
     .map(drop)
 }
 
 #[test]
-fn a_stack_has_its_policy_in_its_file() -> Result<()> {
+fn stack_file_sets_the_network_policy() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let deploy = |command: &str, options: &str| {
         let services = "{web: {image: nginx, deploy: {replicas: 0}}}";
@@ -171,7 +171,7 @@ fn a_stack_has_its_policy_in_its_file() -> Result<()> {
         cluster.host_sh("h1", &format!("echo \"{file}\" | DOCKER_HOST=unix:///run/swarm/docker.sock {command} stack deploy -d -c - shop"))
     };
     let has = |rules: &str| {
-        let shown = cluster.typed("network inspect -f '{{json .Policy}}' shop_default")?;
+        let shown = cluster.cli("h1", "network inspect -f '{{json .Policy}}' shop_default")?;
         let has = |rule| shown.replace("\\u003e", ">").contains(rule);
         ensure!(
             ["a->web:80", "b->web", "c->web"]
@@ -185,7 +185,7 @@ fn a_stack_has_its_policy_in_its_file() -> Result<()> {
     has("a->web:80 b->web")?;
     deploy("swarm", "swarm.allow: 'c->web'")?;
     has("c->web")?;
-    cluster.typed("stack undo shop")?;
+    cluster.cli("h1", "stack undo shop")?;
     has("a->web:80 b->web")?;
     deploy("swarm", "")?;
     has("a->web:80 b->web")?;

@@ -1,16 +1,15 @@
-//! A new root, locked managers, and people with roles: by `swarm` and by `docker`.
+//! Root CA rotation, autolock and user roles, through `swarm` and `docker`.
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
 
-use super::{Served, ready, refused, sh, soon};
+use super::Workload;
+use crate::support::Commands as _;
 
-/// h1 serves people from elsewhere.
+/// Starts a cluster in which h1 accepts remote users.
 fn listening(hosts: usize, managers: usize) -> Result<Cluster> {
     let mut cluster = Cluster::up(hosts, managers)?;
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml",
     )?;
     cluster.stop("h1")?;
@@ -18,89 +17,73 @@ fn listening(hosts: usize, managers: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Makes a certificate. Returns what makes a script on h1 that person's.
-fn person(cluster: &Cluster, name: &str, flags: &str) -> Result<impl Fn(&str) -> String + use<>> {
-    sh(
-        cluster,
-        "h1",
+/// Creates a user certificate. The returned function makes a script on h1 run as that user.
+fn user(cluster: &Cluster, name: &str, flags: &str) -> Result<impl Fn(&str) -> String + use<>> {
+    cluster.script("h1",
         &format!("swarm cert create --out /etc/swarm/{name} {flags} {name}"),
     )?;
     let env = format!(
         "export DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=/etc/swarm/{name} DOCKER_HOST=tcp://172.30.99.1:2376 SWARM_HOST=tcp://172.30.99.1"
     );
     let of = move |script: &str| format!("{env}; {script}");
-    soon(cluster, "h1", &of("docker version"))?;
+    cluster.wait_script("h1", &of("docker version"))?;
     Ok(of)
 }
 
 #[test]
-fn the_root_is_rotated_while_people_are_served() -> Result<()> {
+fn root_ca_rotation_fails_no_request() -> Result<()> {
     let mut cluster = listening(4, 2)?;
-    let alice = person(&cluster, "alice", "")?;
-    sh(&cluster, "h1", "swarm node drain h4")?;
-    let served = Served::start(&cluster, &["h3", "h2"], "--replicas 3")?;
+    let alice = user(&cluster, "alice", "")?;
+    cluster.script("h1", "swarm node drain h4")?;
+    let workload = Workload::start(&cluster, &["h3", "h2"], "--replicas 3")?;
     let (first, join) = (
-        sh(&cluster, "h1", "swarm ca")?,
-        sh(&cluster, "h1", "swarm join-token worker | grep SWMTKN")?,
+        cluster.script("h1", "swarm ca")?,
+        cluster.script("h1", "swarm join-token worker | grep SWMTKN")?,
     );
     let keys = "/var/lib/swarm/certificates/swarm-node.pem";
-    sh(&cluster, "h4", &format!("cp {keys} /etc/swarm/stolen"))?;
+    cluster.script("h4", &format!("cp {keys} /etc/swarm/stolen"))?;
     cluster.stop("h4")?;
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "swarm ca --rotate --detach; swarm status | grep 'root CA rotation is waiting'",
     )?;
-    ensure!(sh(&cluster, "h1", "swarm ca")? == first);
+    ensure!(cluster.script("h1", "swarm ca")? == first);
     cluster.start("h4")?;
-    let second = soon(
-        &cluster,
-        "h1",
+    let second = cluster.wait_script("h1",
         &format!("[ \"$(swarm ca)\" != '{first}' ]; swarm ca"),
     )?;
-    let third = sh(
-        &cluster,
-        "h1",
+    let third = cluster.script("h1",
         &alice("timeout 60 docker swarm ca --rotate >&2; docker swarm ca"),
     )?;
-    ensure!(third != second && third == sh(&cluster, "h2", "swarm ca")?);
-    sh(
-        &cluster,
-        "h2",
+    ensure!(third != second && third == cluster.script("h2", "swarm ca")?);
+    cluster.script("h2",
         "cd /etc/swarm; for n in own other; do openssl req -x509 -newkey rsa:2048 -nodes -days 900 -subj /C=DE/O=Shop/CN=$n -keyout $n.key -out $n.pem; done",
     )?;
     let own = "cd /etc/swarm; timeout 60 swarm ca --rotate -q --ca-cert own.pem --ca-key";
-    refused(
-        &cluster,
-        "h2",
+    cluster.script_fails("h2",
         &format!("{own} other.key"),
         "fail verification",
     )?;
-    sh(&cluster, "h2", &format!("{own} own.key | cmp - own.pem"))?;
-    let bob = person(&cluster, "bob", "")?;
+    cluster.script("h2", &format!("{own} own.key | cmp - own.pem"))?;
+    let bob = user(&cluster, "bob", "")?;
     for script in [
         alice("docker node ls; swarm node ls"),
         bob("docker node ls; swarm node ls"),
     ] {
-        sh(&cluster, "h1", &script)?;
+        cluster.script("h1", &script)?;
     }
-    // Nothing of the first root counts for a node.
+    // A node certificate from the first root CA is no longer accepted.
     cluster.stop("h4")?;
-    sh(&cluster, "h4", &format!("cp /etc/swarm/stolen {keys}"))?;
+    cluster.script("h4", &format!("cp /etc/swarm/stolen {keys}"))?;
     cluster.start("h4")?;
-    ready(&cluster, "h1", 3)?;
-    refused(
-        &cluster,
-        "h4",
+    cluster.wait_ready_nodes("h1", 3)?;
+    cluster.script_fails("h4",
         &format!("swarm leave; {join}"),
         "does not match",
     )?;
-    sh(
-        &cluster,
-        "h4",
-        &sh(&cluster, "h1", "swarm join-token worker | grep SWMTKN")?,
+    cluster.script("h4",
+        &cluster.script("h1", "swarm join-token worker | grep SWMTKN")?,
     )?;
-    served.nobody_noticed(&cluster)
+    workload.ensure_undisturbed(&cluster)
 }
 
 #[test]
@@ -108,89 +91,73 @@ fn a_locked_manager_waits_for_its_key() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     let file = "cat /var/lib/swarm/certificates/swarm-node.pem";
     let changed = |cluster: &Cluster, from: &str| {
-        soon(
-            cluster,
-            "h2",
+        cluster.wait_script("h2",
             &format!("[ \"$({file})\" != '{from}' ]; {file}"),
         )
     };
-    let open = sh(&cluster, "h2", file)?;
-    let mut old = sh(
-        &cluster,
-        "h1",
+    let open = cluster.script("h2", file)?;
+    let mut old = cluster.script("h1",
         "docker swarm update --autolock=true | grep SWMKEY",
     )?;
     let mut sealed = changed(&cluster, &open)?;
     ensure!(!sealed.contains("PRIVATE KEY"));
     for command in ["swarm", "docker swarm"] {
-        let key = sh(&cluster, "h1", &format!("{command} unlock-key --rotate -q"))?;
+        let key = cluster.script("h1", &format!("{command} unlock-key --rotate -q"))?;
         sealed = changed(&cluster, &sealed)?;
         cluster.kill("h2")?;
         cluster.start("h2")?;
-        refused(&cluster, "h2", "docker node ls", "needs to be unlocked")?;
-        refused(&cluster, "h2", &format!("{command} init"), "already part")?;
-        refused(
-            &cluster,
-            "h2",
+        cluster.script_fails("h2", "docker node ls", "needs to be unlocked")?;
+        cluster.script_fails("h2", &format!("{command} init"), "already part")?;
+        cluster.script_fails("h2",
             &format!("echo {old} | {command} unlock"),
             "invalid key",
         )?;
-        sh(&cluster, "h2", &format!("echo {key} | {command} unlock"))?;
-        ready(&cluster, "h2", 3)?;
+        cluster.script("h2", &format!("echo {key} | {command} unlock"))?;
+        cluster.wait_ready_nodes("h2", 3)?;
         old = key;
     }
-    // Whoever has lost the key can still leave. Workers are not locked.
+    // A manager whose key is lost can still leave. Workers are not locked.
     cluster.kill("h3")?;
     cluster.start("h3")?;
-    refused(&cluster, "h3", "swarm leave", "locked")?;
-    sh(
-        &cluster,
-        "h3",
+    cluster.script_fails("h3", "swarm leave", "locked")?;
+    cluster.script("h3",
         &format!("swarm leave --force; swarm init; {file} | grep PRIVATE"),
     )?;
-    soon(&cluster, "h1", "swarm node demote h3; swarm node rm -f h3")?;
-    soon(&cluster, "h1", "swarm node demote h2")?;
-    soon(&cluster, "h2", &format!("{file} | grep PRIVATE"))?;
-    soon(
-        &cluster,
-        "h1",
+    cluster.wait_script("h1", "swarm node demote h3; swarm node rm -f h3")?;
+    cluster.wait_script("h1", "swarm node demote h2")?;
+    cluster.wait_script("h2", &format!("{file} | grep PRIVATE"))?;
+    cluster.wait_script("h1",
         &format!("swarm cluster update --autolock=false; {file} | grep PRIVATE"),
     )
     .map(drop)
 }
 
 #[test]
-fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
+fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
     let cluster = listening(1, 1)?;
-    let rita = person(&cluster, "rita", "--role read")?;
-    let dan = person(&cluster, "dan", "--role deploy --limit team=shop")?;
-    let sam = person(
+    let rita = user(&cluster, "rita", "--role read")?;
+    let dan = user(&cluster, "dan", "--role deploy --limit team=shop")?;
+    let sam = user(
         &cluster,
         "sam",
         "--role deploy --limit com.docker.stack.namespace=blog",
     )?;
-    sh(&cluster, "h1", "echo x | swarm secret create theirs -; swarm network create -d overlay back
+    cluster.script("h1", "echo x | swarm secret create theirs -; swarm network create -d overlay back
         swarm service create -q --name bank --secret theirs busybox sh -c 'echo hello; sleep 1000'
         printf 'version: \"3\"\\nservices: {web: {image: nginx, volumes: [\"data:/d\"]}}\\nvolumes: {data: {}}' >/etc/swarm/c.yml")?;
     for (c, cluster_verb) in [("swarm", "swarm"), ("docker", "docker swarm")] {
         let create = format!("{c} service create -d --label team=shop --name");
-        sh(
-            &cluster,
-            "h1",
+        cluster.script("h1",
             &rita(&format!(
                 "{c} service ls | grep bank; {c} service logs bank | grep hello; {c} ps; {c} node ls"
             )),
         )?;
-        sh(
-            &cluster,
-            "h1",
+        cluster.script("h1",
             &dan(&format!(
                 "{c} network create -d overlay --label team=shop {c}; {create} {c} --network {c} -p 80 nginx; {c} service scale {c}=2; {c} service logs {c}"
             )),
         )?;
-        let seen = sh(
-            &cluster,
-            "h1",
+        let seen = cluster.script("h1",
             &dan(&format!(
                 "{c} service ls; {c} secret ls; {c} network ls; {c} node ps h1"
             )),
@@ -202,9 +169,7 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
                     .any(|name| seen.contains(name)),
             "{seen}"
         );
-        sh(
-            &cluster,
-            "h1",
+        cluster.script("h1",
             &sam(&format!(
                 "{c} stack deploy --detach=true -c /etc/swarm/c.yml blog"
             )),
@@ -236,19 +201,17 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
                 "{c} stack deploy --detach=true -c /etc/swarm/c.yml other"
             )),
         ] {
-            refused(&cluster, "h1", &script, "permission denied")?;
+            cluster.script_fails("h1", &script, "permission denied")?;
         }
     }
     let create = "service create -d --label team=shop";
-    sh(&cluster, "h1", &format!("echo true | swarm config create --label team=shop script -
+    cluster.script("h1", &format!("echo true | swarm config create --label team=shop script -
         swarm {create} --name mighty --cap-add SYS_ADMIN nginx
         echo true | swarm config create --label team=shop former -
         swarm {create} --name tamed --replicas 0 --config former --cap-add SYS_ADMIN nginx
         swarm service update -d --config-rm former --cap-drop SYS_ADMIN tamed
         swarm {create} --name job --mode replicated-job --config script --cap-add SYS_ADMIN busybox sh /script"))?;
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         &dan("swarm service scale -d mighty=0; docker service scale -d mighty=1
             swarm secret create --label team=shop --label com.docker.stack.namespace=shop_eu shop_eu_key /etc/swarm/c.yml"),
     )?;
@@ -271,15 +234,13 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
         &format!("{create} --network back nginx"),
         &format!("{create} --network host nginx"),
     ] {
-        refused(
-            &cluster,
-            "h1",
+        cluster.script_fails("h1",
             &dan(&format!("swarm {line}")),
             "permission denied",
         )?;
     }
-    ensure!(!sh(&cluster, "h1", &rita("docker swarm join-token manager"))?.contains("SWMTKN"));
-    let audit = sh(&cluster, "h1", "swarm audit")?;
+    ensure!(!cluster.script("h1", &rita("docker swarm join-token manager"))?.contains("SWMTKN"));
+    let audit = cluster.script("h1", "swarm audit")?;
     for line in [
         "dan from 172.30.99.1  service docker update: replicas 1 → 2",
         "dan from 172.30.99.1  service swarm create",
@@ -288,10 +249,8 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
     ] {
         ensure!(audit.contains(line), "{line}: {audit}");
     }
-    // What changes nothing in the cluster is in the node's own log.
-    sh(
-        &cluster,
-        "h1",
+    // Requests that do not change the cluster state are audited in the node's own log.
+    cluster.script("h1",
         "swarm exec bank.1 true; swarm join-token worker
         docker cp $(docker ps -q --filter name=bank):/etc/hosts - >/dev/null",
     )?;
@@ -308,10 +267,10 @@ fn people_do_what_their_roles_allow_and_each_change_has_a_name() -> Result<()> {
 #[test]
 fn a_locked_manager_stops_what_must_not_run_twice() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
-    let pid = sh(&cluster, "h1", "swarm service create -q --on-silence stop:5s nginx >&2; swarm cluster update --autolock >&2
+    let pid = cluster.script("h1", "swarm service create -q --on-silence stop:5s nginx >&2; swarm cluster update --autolock >&2
         docker inspect -f '{{.State.Pid}}' $(docker ps -q)")?;
     cluster.kill("h1")?;
-    sh(&cluster, "h1", &format!("[ -e /proc/{pid} ]"))?;
+    cluster.script("h1", &format!("[ -e /proc/{pid} ]"))?;
     cluster.start("h1")?;
-    soon(&cluster, "h1", &format!("[ ! -e /proc/{pid} ]")).map(drop)
+    cluster.wait_script("h1", &format!("[ ! -e /proc/{pid} ]")).map(drop)
 }

@@ -1,9 +1,10 @@
-//! Draining, rebalancing, silence and load, with real containers.
+//! Draining, rebalancing, unreachable nodes and autoscaling, with real containers.
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
 
-use super::{Served, refused, sh, soon};
+use super::Workload;
+use crate::support::Commands as _;
 
 fn count_on(cluster: &Cluster, service: &str, host: &str) -> Result<usize> {
     Ok(cluster
@@ -16,42 +17,36 @@ fn count_on(cluster: &Cluster, service: &str, host: &str) -> Result<usize> {
 #[test]
 fn a_node_is_drained_and_filled_again_and_no_request_fails() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    let served = Served::start(
+    let workload = Workload::start(
         &cluster,
         &["h1"],
         "--health-cmd 'cat /proc/net/tcp | grep -q :0050' --health-interval 200ms --health-retries 50",
     )?;
     ensure!(count_on(&cluster, "web", "h2")? == 1);
-    sh(&cluster, "h1", "swarm node drain --wait --timeout 60s h2")?;
+    cluster.script("h1", "swarm node drain --wait --timeout 60s h2")?;
     ensure!(count_on(&cluster, "web", "h1")? == 1);
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "swarm service scale web=4; swarm node update --availability active h2; swarm rebalance --dry-run | grep 'h1 *h2'",
     )?;
     ensure!(count_on(&cluster, "web", "h2")? == 0);
-    sh(&cluster, "h1", "timeout 60 swarm rebalance --budget 1")?;
+    cluster.script("h1", "timeout 60 swarm rebalance --budget 1")?;
     ensure!(count_on(&cluster, "web", "h2")? == 1);
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "swarm cluster update --rebalance-per-hour 3600",
     )?;
-    soon(&cluster, "h2", "[ $(swarm ps -q | wc -l) = 2 ]")?;
-    // The client has no other place.
-    refused(
-        &cluster,
-        "h1",
+    cluster.wait_script("h2", "[ $(swarm ps -q | wc -l) = 2 ]")?;
+    // The client's constraint allows no other node.
+    cluster.script_fails("h1",
         "swarm node drain --wait --timeout 5s h1",
         "client.1: stays because its replacement cannot start",
     )?;
-    served.no_request_failed(&cluster)
+    workload.ensure_no_request_failed(&cluster)
 }
 
 #[test]
-fn each_service_says_what_becomes_of_it_on_a_silent_node() -> Result<()> {
+fn on_silence_policy_applies_per_service() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    sh(&cluster, "h1", "swarm node update --availability pause h1")?;
+    cluster.script("h1", "swarm node update --availability pause h1")?;
     for (name, policy) in [
         ("kept", "keep"),
         ("late", "replace:8s"),
@@ -73,29 +68,27 @@ fn each_service_says_what_becomes_of_it_on_a_silent_node() -> Result<()> {
             ],
         )?;
     }
-    // Docker's client knows nothing of it, and takes nothing away.
-    sh(
-        &cluster,
-        "h1",
+    // An update by Docker's CLI, which does not know the policy, preserves it.
+    cluster.script("h1",
         "swarm node update --availability active h1; docker service update -d --label-add a=b kept",
     )?;
     let kept = cluster.tasks("h1", "kept")?;
     cluster.cut("h1", "h2")?;
-    soon(&cluster, "h1", "swarm ps | grep plain")?;
-    sh(&cluster, "h1", "swarm why late | grep 'replaced in'")?;
-    soon(&cluster, "h1", "swarm ps | grep late; swarm ps | grep once")?;
-    let there = sh(&cluster, "h2", "swarm ps")?;
+    cluster.wait_script("h1", "swarm ps | grep plain")?;
+    cluster.script("h1", "swarm why late | grep 'replaced in'")?;
+    cluster.wait_script("h1", "swarm ps | grep late; swarm ps | grep once")?;
+    let there = cluster.script("h2", "swarm ps")?;
     ensure!(there.contains("late") && !there.contains("once"), "{there}");
     cluster.heal()?;
-    soon(&cluster, "h2", "[ $(swarm ps -q | wc -l) = 1 ]")?;
+    cluster.wait_script("h2", "[ $(swarm ps -q | wc -l) = 1 ]")?;
     ensure!(cluster.tasks("h1", "kept")? == kept);
     Ok(())
 }
 
 #[test]
-fn replicas_follow_requests_processors_and_memory() -> Result<()> {
+fn autoscaling_follows_requests_cpu_and_memory() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    sh(&cluster, "h1", "create='swarm service create -d --replicas 1..2 --scale-down-delay 1s --stop-grace-period 0s --name'
+    cluster.script("h1", "create='swarm service create -d --replicas 1..2 --scale-down-delay 1s --stop-grace-period 0s --name'
         $create web --scale-requests 5 -p 8080:80 nginx
         swarm service inspect --pretty web | grep '5 requests/s per task'
         $create busy --limit-cpu 0.05 --scale-cpu 0.02 busybox sh -c 'while :; do :; done'
@@ -103,8 +96,8 @@ fn replicas_follow_requests_processors_and_memory() -> Result<()> {
             deploy: {on_silence: keep, autoscale: {max: 2, memory: 10m}}}}' >/etc/swarm/c.yml
         swarm stack deploy -d -c /etc/swarm/c.yml s
         $create idle busybox sleep 1000")?;
-    soon(&cluster, "h1", "curl -sf 172.30.99.1:8080")?;
-    // All on one connection.
+    cluster.wait_script("h1", "curl -sf 172.30.99.1:8080")?;
+    // All requests use one connection.
     let mut caller = cluster
         .command("h1", "curl")?
         .args(["-s", "--rate", "30/s", "172.30.99.1:8080/?[1-9999]"])
@@ -114,34 +107,26 @@ fn replicas_follow_requests_processors_and_memory() -> Result<()> {
     caller.kill()?;
     caller.wait()?;
     grown.into_iter().try_for_each(|grown| grown.map(drop))?;
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "swarm stack deploy -d -c /etc/swarm/c.yml s; swarm service ls | grep 's_large.*2/2'; swarm service inspect s_large | grep keep",
     )?;
     cluster.wait_running("h1", "web", 1)?;
     ensure!(cluster.tasks("h1", "idle")?.len() == 1);
-    refused(
-        &cluster,
-        "h1",
+    cluster.script_fails("h1",
         "swarm service update --replicas 5..2 web",
         "invalid replicas 5..2",
     )
 }
 
 #[test]
-fn a_task_that_cannot_leave_runs_on_and_all_say_so() -> Result<()> {
+fn task_that_cannot_move_keeps_running_during_a_drain() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    sh(
-        &cluster,
-        "h1",
+    cluster.script("h1",
         "swarm service create -q --name db --mount source=data,target=/data nginx",
     )?;
-    super::refused(
-        &cluster,
-        "h1",
+    cluster.script_fails("h1",
         "swarm node drain --wait --timeout 3s h1",
         "db.1: stays because its replacement cannot start",
     )?;
-    sh(&cluster, "h1", "swarm status | grep 'db: 1 of 1 running'").map(drop)
+    cluster.script("h1", "swarm status | grep 'db: 1 of 1 running'").map(drop)
 }

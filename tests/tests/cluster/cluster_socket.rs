@@ -1,23 +1,23 @@
-//! The whole cluster as one engine: the `docker` command at a manager's `cluster.sock`.
+//! The whole cluster as one engine: `docker` against a manager's `cluster.sock`.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 
-/// `docker` for the whole cluster, at a host's socket.
+/// Runs `docker` against a host's cluster socket.
 fn docker(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
     let socket = "unix:///run/swarm/cluster.sock";
     cluster.host_sh(host, &format!("exec 2>&1; docker -H {socket} {line}"))
 }
 
-/// `docker` for one node.
-fn at_node(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
+/// Runs `docker` against a host's node socket.
+fn docker_on_node(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
     let socket = "unix:///run/swarm/docker.sock";
     cluster.host_sh(host, &format!("exec 2>&1; docker -H {socket} {line}"))
 }
 
-/// A line typed at a terminal.
-fn typed(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
+/// Like [`docker`], on a terminal.
+fn docker_on_tty(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
     let socket = "unix:///run/swarm/cluster.sock";
     cluster.host_sh(
         host,
@@ -38,15 +38,15 @@ fn dockers_walk_through_runs_on_the_cluster_as_one_engine() -> Result<()> {
     let id = docker(&cluster, "h1", create)?;
     let list = "network ls --no-trunc --filter name=my-net --format '{{.ID}}'";
     ensure!(docker(&cluster, "h1", list)? == id);
-    // The same on one node.
-    ensure!(at_node(&cluster, "h2", list)? == id);
+    // A node's own socket shows the same network.
+    ensure!(docker_on_node(&cluster, "h2", list)? == id);
 
     let web = format!("run -itd --name=web --network=my-net --env=constraint:node==h1 {nginx}");
     docker(&cluster, "h1", &web)?;
     let get = format!(
         "run -it --rm --network=my-net --env=constraint:node==h3 {busybox} wget -O- http://web"
     );
-    let page = typed(&cluster, "h1", &get)?;
+    let page = docker_on_tty(&cluster, "h1", &get)?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
     let links = docker(&cluster, "h2", "exec web ip addr")?;
     ensure!(
@@ -67,7 +67,7 @@ fn dockers_walk_through_runs_on_the_cluster_as_one_engine() -> Result<()> {
 fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
     let cluster = Cluster::up(3, 2)?;
     let busybox = busybox();
-    at_node(
+    docker_on_node(
         &cluster,
         "h3",
         &format!("run -d --name own {busybox} sleep 1000000"),
@@ -102,8 +102,8 @@ fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
         ("stats --no-stream web", "web"),
         ("top web", "sleep"),
     ] {
-        let said = docker(&cluster, "h2", line)?;
-        ensure!(said.contains(expected), "{line}: {said}");
+        let output = docker(&cluster, "h2", line)?;
+        ensure!(output.contains(expected), "{line}: {output}");
     }
     let copy = "cp web:/etc/hostname /tmp/it && cat /tmp/it && rm /tmp/it";
     let hostname = docker(&cluster, "h2", "exec web hostname")?;
@@ -127,16 +127,16 @@ fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
 }
 
 #[test]
-fn a_silent_node_keeps_its_containers() -> Result<()> {
+fn unreachable_node_keeps_its_containers() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     let busybox = busybox();
     let place = format!("run -d --name web --env constraint:node==h2 {busybox} sleep 1000000");
-    // Before it, how the image is pulled.
+    // The ID follows the output of the image pull.
     let id = docker(&cluster, "h1", &place)?;
     let id = id.lines().last().unwrap_or_default();
     cluster.kill("h2")?;
     let status = "ps --no-trunc --format '{{.ID}} {{.Names}} {{.Status}}'";
-    wait_until(PATIENCE, "the container is shown as unreachable", || {
+    wait_until(WAIT_TIMEOUT, "the container is shown as unreachable", || {
         let listed = docker(&cluster, "h1", status)?;
         let silent = format!("{id} web Host Down (h2 is unreachable)");
         Ok((listed.trim() == silent).then_some(()))
@@ -150,7 +150,7 @@ fn a_silent_node_keeps_its_containers() -> Result<()> {
     )?;
     ensure!(taken.contains("already in use"), "{taken}");
     cluster.start("h2")?;
-    wait_until(PATIENCE, "it runs as before", || {
+    wait_until(WAIT_TIMEOUT, "it runs as before", || {
         let listed = docker(&cluster, "h1", status)?;
         Ok(listed.starts_with(&format!("{id} web Up")).then_some(()))
     })

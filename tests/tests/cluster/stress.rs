@@ -1,16 +1,17 @@
-//! A cluster under fire answers as if there were one copy of its state; a busy one raises no alarm.
+//! Under random faults the API stays linearizable, and under load no node is wrongly marked down.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use swarm_tests::cluster::Cluster;
-use swarm_tests::fire::{alarms, run};
+use swarm_tests::false_alarms;
+use swarm_tests::linearizability::run;
 
 #[test]
-fn whatever_happens_the_api_is_linearizable() -> Result<()> {
+fn api_is_linearizable_under_random_faults() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     let options = run::Options {
-        // Each fault once or twice; `tests/fire` goes on as long as one likes.
+        // Enough for each fault once or twice. `tests/fire` runs longer.
         ops: 20_000,
         hold: Duration::from_millis(1500),
         ..run::Options::default()
@@ -27,12 +28,12 @@ fn whatever_happens_the_api_is_linearizable() -> Result<()> {
 #[test]
 fn a_busy_cluster_raises_no_false_alarm_and_misses_no_true_one() -> Result<()> {
     let mut cluster = Cluster::up(5, 3)?;
-    let options = alarms::Options {
+    let options = false_alarms::Options {
         busy: Duration::from_secs(20),
         stalled: Duration::from_secs(8),
-        ..alarms::Options::default()
+        ..false_alarms::Options::default()
     };
-    let report = alarms::run(&mut cluster, &options)?.verdict()?;
+    let report = false_alarms::run(&mut cluster, &options)?.verdict()?;
     eprintln!("{report}");
     Ok(())
 }

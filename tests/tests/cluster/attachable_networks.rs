@@ -1,10 +1,12 @@
-//! Persons' own containers on networks of the cluster: started with the `docker` command at their nodes.
+//! Standalone containers, started with `docker` on their nodes, on attachable overlay networks.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
 
-/// `docker` at a host's own socket.
+use crate::support::Commands as _;
+
+/// Runs `docker` against a host's own socket.
 fn docker(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
     cluster.host_sh(
         host,
@@ -13,7 +15,7 @@ fn docker(cluster: &Cluster, host: &str, line: &str) -> Result<String> {
 }
 
 #[test]
-fn a_persons_container_is_a_full_member_of_an_attachable_network() -> Result<()> {
+fn standalone_container_is_a_full_member_of_an_attachable_network() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     let (nginx, busybox) = (nginx(), busybox());
     docker(
@@ -33,7 +35,7 @@ fn a_persons_container_is_a_full_member_of_an_attachable_network() -> Result<()>
         "{refused}"
     );
 
-    // Made on a worker, found from others by both of its names, and by a task.
+    // A container on a worker resolves by name and by alias, from other nodes and from a task.
     let web =
         format!("run -d --name web --network open --ip 10.77.0.77 --network-alias www {nginx}");
     docker(&cluster, "h2", &web)?;
@@ -45,13 +47,13 @@ fn a_persons_container_is_a_full_member_of_an_attachable_network() -> Result<()>
     cluster.client("h1", "client", "h1", "open")?;
     let page = cluster.sh("h1", "client.1", "wget -qO- http://www && ping -c 1 web")?;
     ensure!(page.contains("10.77.0.77"), "{page}");
-    // And the other way.
+    // The container reaches the task too.
     let ping = docker(&cluster, "h2", "exec web ping -c 1 client")?;
     ensure!(ping.contains("10.77.0."), "{ping}");
     let seen = docker(&cluster, "h2", "network inspect open")?;
     ensure!(seen.contains("10.77.0.77/24"), "{seen}");
 
-    // `swarmd` starts again: nothing of it is noticed.
+    // A restart of `swarmd` does not affect the container.
     cluster.kill("h2")?;
     let page = cluster.sh("h1", "client.1", "wget -qO- http://web")?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
@@ -59,33 +61,33 @@ fn a_persons_container_is_a_full_member_of_an_attachable_network() -> Result<()>
     let page = cluster.sh("h1", "client.1", "wget -qO- http://web")?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
 
-    // While it runs, it leaves and joins again.
+    // The running container is disconnected and connected again.
     docker(&cluster, "h2", "network disconnect open web")?;
-    wait_until(PATIENCE, "its name is gone", || {
-        let asked = cluster.sh("h1", "client.1", "nslookup -type=a web. || echo unknown")?;
-        Ok(asked.contains("unknown").then_some(()))
+    wait_until(WAIT_TIMEOUT, "its name is gone", || {
+        let lookup = cluster.sh("h1", "client.1", "nslookup -type=a web. || echo unknown")?;
+        Ok(lookup.contains("unknown").then_some(()))
     })?;
     docker(&cluster, "h2", "network connect --alias again open web")?;
     let page = cluster.sh("h1", "client.1", "wget -qO- http://again")?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
 
-    // With the last container the network goes from the node, and then it can be removed.
+    // The network leaves a node with its last container, and can then be removed.
     docker(&cluster, "h2", "rm -f web")?;
     docker(&cluster, "h1", "service rm client")?;
     for host in ["h2", "h3"] {
-        wait_until(PATIENCE, "nothing of the network is left", || {
+        wait_until(WAIT_TIMEOUT, "nothing of the network is left", || {
             let links = cluster.host_sh(host, "ip -d link | grep -c vxlan || true")?;
             Ok((links.trim() == "0").then_some(()))
         })?;
     }
-    wait_until(PATIENCE, "the network is free", || {
+    wait_until(WAIT_TIMEOUT, "the network is free", || {
         let removed = docker(&cluster, "h1", "network rm open || echo held")?;
         Ok((!removed.contains("held")).then_some(()))
     })
 }
 
 #[test]
-fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
+fn leaving_node_detaches_its_containers_from_overlays() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     docker(
         &cluster,
@@ -103,11 +105,11 @@ fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
         "network create -d overlay --attachable --subnet 10.77.1.0/24 second",
     )?;
     docker(&cluster, "h2", "network connect second own")?;
-    // From here on the manager has what it has read from a snapshot.
-    cluster.swarm("h1", &["recover", "--force"])?;
-    let said = cluster.swarm("h1", &["init", "--force-new-cluster", "--autolock"])?;
-    ensure!(said.contains("SWMKEY"), "{said}");
-    cluster.swarm("h2", &["leave"])?;
+    // From here on, the manager's state comes from a snapshot.
+    cluster.cli("h1", "recover --force")?;
+    let output = cluster.cli("h1", "init --force-new-cluster --autolock")?;
+    ensure!(output.contains("SWMKEY"), "{output}");
+    cluster.cli("h2", "leave")?;
     let addresses = docker(&cluster, "h2", "exec own ip address")?;
     ensure!(!addresses.contains("10.77."), "{addresses}");
     let networks = docker(
@@ -117,10 +119,10 @@ fn the_containers_of_a_node_that_leaves_give_up_their_places() -> Result<()> {
     )?;
     ensure!(networks.trim() == "0", "{networks}");
     cluster.host_sh("h2", "! ss -uln | grep :4789")?;
-    wait_until(PATIENCE, "the node is removed", || {
+    wait_until(WAIT_TIMEOUT, "the node is removed", || {
         docker(&cluster, "h1", "node rm -f h2").map(Some)
     })?;
-    wait_until(PATIENCE, "the network is free", || {
+    wait_until(WAIT_TIMEOUT, "the network is free", || {
         docker(&cluster, "h1", "network rm open").map(Some)
     })
     .map(drop)

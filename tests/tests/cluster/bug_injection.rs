@@ -1,10 +1,10 @@
-//! Known bugs can be put back in builds for the simulation, and in no other.
+//! Bug injection is compiled only into simulation builds.
 
 use anyhow::{Result, ensure};
-use swarm_tests::museum::{MARK, program_has};
+use swarm_tests::bug_injection::{MARK, program_has};
 
 #[test]
-fn the_binaries_that_are_shipped_have_no_museum() -> Result<()> {
+fn shipped_binaries_have_no_bug_injection() -> Result<()> {
     for (name, own) in [
         ("swarmd", "swarm.v1.NodeLocal"),
         ("swarm", "swarm.v1.Control"),
@@ -12,7 +12,7 @@ fn the_binaries_that_are_shipped_have_no_museum() -> Result<()> {
         ensure!(program_has(name, own)?, "{name} cannot be searched");
         ensure!(
             !program_has(name, MARK)?,
-            "{name} has the museum of bugs in it"
+            "{name} contains bug injection"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The cluster explains itself: `swarm why`, `status`, `whatif`, `events`, `diff`, `show`.
+//! Diagnostic commands: `swarm why`, `status`, `whatif`, `events`, `diff` and `show`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};
@@ -8,13 +8,15 @@ use anyhow::{Context as _, Result, ensure};
 use swarm_tests::cluster::{Cluster, busybox, nginx};
 use swarm_tests::lab::{REGISTRY, wait_until};
 
-/// For the managers and agents to find out what is wrong.
-const PATIENCE: Duration = Duration::from_secs(40);
+use crate::support::Commands as _;
 
-/// The page of h1 in a browser.
-struct Page(Child);
+/// Time for the managers and agents to detect a problem.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
-impl Page {
+/// h1's dashboard in a browser.
+struct Dashboard(Child);
+
+impl Dashboard {
     fn open(cluster: &Cluster) -> Result<Self> {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/causes.py");
         let mut python = cluster.command("h1", "/var/cache/swarm-lab/venv/bin/python")?;
@@ -22,30 +24,30 @@ impl Page {
         Ok(Self(python.stdout(Stdio::piped()).spawn()?))
     }
 
-    /// A click on the name shows the cause.
+    /// Checks that clicking `name` shows `cause`.
     fn shows(&mut self, name: &str, cause: &str) -> Result<()> {
         writeln!(self.0.stdin.as_mut().context("a pipe")?, "{name} {cause}")?;
         let mut answer = String::new();
         BufReader::new(self.0.stdout.as_mut().context("a pipe")?).read_line(&mut answer)?;
         ensure!(
             answer == "shown\n",
-            "the page does not say {cause:?} of {name}"
+            "the dashboard does not show {cause:?} of {name}"
         );
         Ok(())
     }
 }
 
-impl Drop for Page {
+impl Drop for Dashboard {
     fn drop(&mut self) {
-        // This closes its input, at which it ends.
+        // Waiting closes the script's stdin, which makes it exit.
         let _ = self.0.wait();
     }
 }
 
-/// Returns when the explanation has the cause in its first line; the whole must fit on a screen.
-fn why_says(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Result<String> {
+/// Waits until the first line of `swarm why` contains `cause`. The output must fit on a screen.
+fn wait_cause(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Result<String> {
     let mut last = String::new();
-    let found = wait_until(PATIENCE, &format!("{what:?} says {cause:?}"), || {
+    let found = wait_until(WAIT_TIMEOUT, &format!("{what:?} says {cause:?}"), || {
         last = cluster.swarm(host, &[&["why"], what].concat())?;
         let first = last.lines().next().unwrap_or_default();
         Ok(first.contains(cause).then(|| last.clone()))
@@ -56,20 +58,20 @@ fn why_says(cluster: &Cluster, host: &str, what: &[&str], cause: &str) -> Result
 }
 
 #[test]
-fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
+fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
-    let mut page = Page::open(&cluster)?;
+    let mut page = Dashboard::open(&cluster)?;
     let mut explained = |cluster: &Cluster, host: &str, what: &[&str], cause: &str| {
-        let text = why_says(cluster, host, what, cause)?;
+        let text = wait_cause(cluster, host, what, cause)?;
         page.shows(what[what.len() - 1], cause).map(|()| text)
     };
-    let create = |name: &str, flags: &[&str], image: &str, command: &[&str]| {
-        let head = ["service", "create", "--detach", "--quiet", "--name", name];
-        cluster.swarm("h1", &[&head, flags, &[image], command].concat())
+    let create = |name: &str, flags: &str, image: &str, command: &str| {
+        let create = format!("service create --detach --quiet --name {name}");
+        cluster.cli("h1", &format!("{create} {flags} {image} {command}"))
     };
     let (nginx, busybox) = (nginx(), busybox());
     // No memory.
-    create("fat", &["--reserve-memory", "900g"], &nginx, &[])?;
+    create("fat", "--reserve-memory 900g", &nginx, "")?;
     let text = explained(
         &cluster,
         "h1",
@@ -81,9 +83,9 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
     // No node with the label.
     create(
         "picky",
-        &["--constraint", "node.labels.zone==mars"],
+        "--constraint node.labels.zone==mars",
         &nginx,
-        &[],
+        "",
     )?;
     let text = explained(
         &cluster,
@@ -92,62 +94,44 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         "constraint node.labels.zone==mars not met",
     )?;
     ensure!(text.contains("--label-add"), "{text}");
-    // An image that is not there.
+    // A missing image.
     create(
         "lost",
-        &["--no-resolve-image"],
+        "--no-resolve-image",
         &format!("{REGISTRY}/no-such-image"),
-        &[],
+        "",
     )?;
     explained(&cluster, "h1", &["service", "lost"], "No such image")?;
-    // A registry that does not answer.
-    create("mute", &["--no-resolve-image"], "127.0.0.1:9/nginx", &[])?;
+    // An unreachable registry.
+    create("mute", "--no-resolve-image", "127.0.0.1:9/nginx", "")?;
     explained(
         &cluster,
         "h1",
         &["service", "mute"],
         "cannot pull 127.0.0.1:9/nginx",
     )?;
-    // A port that a program has.
-    create("front", &["--publish", "8080:80"], &nginx, &[])?;
+    // A port that is in use.
+    create("front", "--publish 8080:80", &nginx, "")?;
     cluster.wait_running("h1", "front", 1)?;
-    let ports = [
-        "--publish",
-        "mode=host,published=8080,target=80",
-        "--constraint",
-        "node.hostname==h1",
-    ];
-    create("second", &ports, &nginx, &[])
+    let ports = "--publish mode=host,published=8080,target=80 --constraint node.hostname==h1";
+    create("second", ports, &nginx, "")
         .err()
         .context("the port is taken")?;
     cluster.host_sh("h1", "busybox nc -l -p 9090 >/dev/null 2>&1 & echo")?;
-    let ports = [
-        "--publish",
-        "mode=host,published=9090,target=80",
-        "--constraint",
-        "node.hostname==h1",
-    ];
-    // Its agent may not have told of the program yet: then the task finds out.
-    let made = create("late", &ports, &nginx, &[]);
+    let ports = "--publish mode=host,published=9090,target=80 --constraint node.hostname==h1";
+    // If the agent has not reported the listening program yet, the task detects the conflict.
+    let made = create("late", ports, &nginx, "");
     if made.is_ok() {
         explained(&cluster, "h1", &["service", "late"], "9090")?;
     }
-    // A network without addresses.
-    let subnet = [
-        "network",
-        "create",
-        "--driver",
-        "overlay",
-        "--subnet",
-        "10.77.0.0/29",
-        "tiny",
-    ];
-    cluster.swarm("h1", &subnet)?;
+    // A network without free addresses.
+    let subnet = "network create --driver overlay --subnet 10.77.0.0/29 tiny";
+    cluster.cli("h1", subnet)?;
     create(
         "many",
-        &["--network", "tiny", "--replicas", "12"],
+        "--network tiny --replicas 12",
         &nginx,
-        &[],
+        "",
     )?;
     explained(
         &cluster,
@@ -157,17 +141,17 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
     )?;
     let text = explained(&cluster, "h1", &["network", "tiny"], "has no address left")?;
     ensure!(text.contains("waiting for an address"), "{text}");
-    // A program that ends again and again.
+    // A program that keeps crashing.
     create(
         "crash",
-        &[],
+        "",
         &busybox,
-        &["sh", "-c", "echo no database; exit 3"],
+        "sh -c 'echo no database; exit 3'",
     )?;
     let text = explained(&cluster, "h1", &["service", "crash"], "exit code 3")?;
     ensure!(text.contains("| no database"), "{text}");
-    // One that ends although it should go on.
-    create("brief", &[], &busybox, &["true"])?;
+    // A program that exits although it should keep running.
+    create("brief", "", &busybox, "true")?;
     let text = explained(
         &cluster,
         "h1",
@@ -175,8 +159,8 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
         "exited with code 0",
     )?;
     ensure!(text.contains("--mode replicated-job"), "{text}");
-    // An update to what is not there. The tasks before run on.
-    create("kept", &["--replicas", "2"], &nginx, &[])?;
+    // An update to a missing image. The old tasks keep running.
+    create("kept", "--replicas 2", &nginx, "")?;
     cluster.wait_running("h1", "kept", 2)?;
     let image = format!("{REGISTRY}/no-such-image");
     let update = ["service", "update", "--detach", "--no-resolve-image"];
@@ -189,15 +173,8 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
     )?;
     ensure!(text.contains("swarm service rollback kept"), "{text}");
     // A health check that fails.
-    let check = [
-        "--health-cmd",
-        "echo too slow; false",
-        "--health-interval",
-        "500ms",
-        "--health-retries",
-        "2",
-    ];
-    create("sick", &check, &busybox, &["sleep", "1000"])?;
+    let check = "--health-cmd 'echo too slow; false' --health-interval 500ms --health-retries 2";
+    create("sick", check, &busybox, "sleep 1000")?;
     let text = explained(&cluster, "h1", &["service", "sick"], "health check")?;
     ensure!(text.contains("too slow"), "{text}");
     // A node that is down.
@@ -206,13 +183,13 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
     ensure!(text.contains("systemctl start swarmd"), "{text}");
     let page = cluster.host_sh("h1", "swarm status; echo status $?")?;
     ensure!(page.ends_with("status 2\n"), "{page}");
-    for said in [
+    for expected in [
         "node h3: down",
         "service crash",
         "network tiny",
         "Survives the loss of any one node: no",
     ] {
-        ensure!(page.contains(said), "{said}:\n{page}");
+        ensure!(page.contains(expected), "{expected}:\n{page}");
     }
     // No quorum.
     cluster.stop("h2")?;
@@ -227,22 +204,12 @@ fn ten_bad_situations_are_named_by_the_command_and_on_the_page() -> Result<()> {
 }
 
 #[test]
-fn what_would_happen_is_told_and_what_has_happened_is_remembered() -> Result<()> {
+fn whatif_predicts_changes_and_the_journal_records_them() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
-    let swarm = |args: &[&str]| cluster.swarm("h1", args);
     let image = nginx();
-    swarm(&[
-        "service",
-        "create",
-        "--quiet",
-        "--name",
-        "web",
-        "--replicas",
-        "3",
-        &image,
-    ])?;
+    cluster.cli("h1", &format!("service create --quiet --name web --replicas 3 {image}"))?;
     cluster.wait_running("h1", "web", 3)?;
-    let page = swarm(&["status"])?;
+    let page = cluster.cli("h1", "status")?;
     ensure!(
         page.contains("Survives the loss of any one node: yes"),
         "{page}"
@@ -252,73 +219,65 @@ fn what_would_happen_is_told_and_what_has_happened_is_remembered() -> Result<()>
         "nearly empty when all is well:\n{page}"
     );
 
-    let told = swarm(&["whatif", "--down", "h2"])?;
-    ensure!(told.contains("web: 3 would be running"), "{told}");
-    ensure!(told.contains("would move from h2 to"), "{told}");
-    let told = swarm(&["whatif", "--down", "h2,h3"])?;
-    ensure!(told.contains("1 of 3 managers would be left"), "{told}");
-    let told = swarm(&["whatif", "--scale", "web=5"])?;
+    let report = cluster.cli("h1", "whatif --down h2")?;
+    ensure!(report.contains("web: 3 would be running"), "{report}");
+    ensure!(report.contains("would move from h2 to"), "{report}");
+    let report = cluster.cli("h1", "whatif --down h2,h3")?;
+    ensure!(report.contains("1 of 3 managers would be left"), "{report}");
+    let report = cluster.cli("h1", "whatif --scale web=5")?;
     ensure!(
-        told.contains("5 would be running (3 now)"),
-        "{told}"
+        report.contains("5 would be running (3 now)"),
+        "{report}"
     );
     let tasks = cluster.tasks("h1", "web")?;
-    ensure!(tasks.len() == 3, "asking changes nothing: {tasks:?}");
+    ensure!(tasks.len() == 3, "whatif changed the tasks: {tasks:?}");
 
     let before = cluster.host_sh("h1", "date -u +%Y-%m-%dT%H:%M:%S.%NZ")?;
     let before = before.trim();
-    swarm(&["service", "scale", "--detach", "web=4"])?;
+    cluster.cli("h1", "service scale --detach web=4")?;
     cluster.wait_running("h1", "web", 4)?;
-    swarm(&["node", "update", "--availability", "drain", "h3"])?;
+    cluster.cli("h1", "node update --availability drain h3")?;
     // Each manager has its own journal, also after a restart.
     cluster.stop("h2")?;
     cluster.start("h2")?;
     for host in ["h1", "h2"] {
-        let past = wait_until(PATIENCE, "the journal has it", || {
-            let past = cluster.swarm(
+        let past = wait_until(WAIT_TIMEOUT, "the journal has it", || {
+            let past = cluster.cli(
                 host,
-                &["events", "--since", "10m", "--filter", "service=web"],
+                "events --since 10m --filter service=web",
             )?;
             Ok(past.contains("replicas 3 → 4").then_some(past))
         })?;
         ensure!(past.contains("task web.4 running on"), "{past}");
-        let changed = cluster.swarm(host, &["diff", "--from", before])?;
+        let changed = cluster.cli(host, &format!("diff --from {before}"))?;
         ensure!(changed.contains("Replicas 3 → 4"), "{changed}");
         ensure!(changed.contains("Availability active → drain"), "{changed}");
-        let then = [
-            "show",
-            "--at",
-            before,
-            "--format",
-            "{{.Spec.Mode.Replicated.Replicas}}",
-            "service",
-            "web",
-        ];
-        ensure!(cluster.swarm(host, &then)?.trim() == "3");
+        let then = format!("show --at {before} --format {{{{.Spec.Mode.Replicated.Replicas}}}} service web");
+        ensure!(cluster.cli(host, &then)?.trim() == "3");
     }
     Ok(())
 }
 
 #[test]
-fn a_rollback_and_a_global_service_without_a_node_have_their_causes() -> Result<()> {
+fn why_explains_a_rollback_and_a_global_service_without_nodes() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    let typed = |line: &str| cluster.host_sh("h1", line);
-    typed("swarm service create -d --name each --mode global --constraint node.labels.x==y nginx")?;
-    let text = why_says(&cluster, "h1", &["each"], "no node is eligible")?;
+    let shell = |line: &str| cluster.host_sh("h1", line);
+    shell("swarm service create -d --name each --mode global --constraint node.labels.x==y nginx")?;
+    let text = wait_cause(&cluster, "h1", &["each"], "no node is eligible")?;
     ensure!(text.contains("h1: node.labels.x==y"), "{text}");
 
-    typed("swarm service create -q --name web --stop-signal KILL busybox sleep 1000")?;
+    shell("swarm service create -q --name web --stop-signal KILL busybox sleep 1000")?;
     let first = cluster.tasks("h1", "web")?.remove(0).id;
-    let before = typed("date -u +%Y-%m-%dT%H:%M:%S.%NZ")?;
+    let before = shell("date -u +%Y-%m-%dT%H:%M:%S.%NZ")?;
     let update =
         "--update-order start-first --update-failure-action rollback --rollback-monitor 1ms";
-    typed(&format!(
+    shell(&format!(
         "! swarm service update -q {update} --args 'sh -c \"exit 7\"' web"
     ))?;
-    let text = typed("swarm why web")?;
+    let text = shell("swarm why web")?;
     ensure!(text.contains("rolled back: exit code 7"), "{text}");
-    // The first that is told of this name afterwards is that another task has got it.
-    let then = typed(&format!(
+    // The first event for this name after `before` is that another task has taken it.
+    let then = shell(&format!(
         "swarm show -f '{{{{.ID}}}}' task web.1 --at {before}"
     ))?;
     ensure!(then.trim() == first, "{then}");

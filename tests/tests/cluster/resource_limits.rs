@@ -1,4 +1,4 @@
-//! No input ends `swarmd`: templates at the largest sizes, idle connections, a host without root certificates.
+//! `swarmd` survives the largest templates, idle connections and missing root certificates.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -6,8 +6,10 @@ use std::process::{Child, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::{host_dir, wait_until};
+
+use crate::support::{Commands as _, quote};
 
 const MANAGER: &str = "172.30.99.1";
 /// How much a manager's peak memory may grow, in kB.
@@ -63,11 +65,11 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
         template,
     )?;
     config("label", "{{.Service.Labels}}".repeat(2000), template)?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "warm",
         1,
-        &["--config", "big", &image, "sleep", "1000"],
+        &format!("--config big {image} sleep 1000"),
     )?;
     let before = peak_memory(&cluster)?;
 
@@ -88,17 +90,8 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
     let [a, b, c] = ["a", "b", "c"].map(|to| format!("--config=source=largest,target=/{to}"));
     refuse(&["--config=big", &a, &b, &c], "add up to more than 8 MiB")?;
 
-    let served = [
-        "--replicas=10",
-        "--config=big",
-        "--config=label",
-        &a,
-        &b,
-        &image,
-        "sleep",
-        "1000",
-    ];
-    timed("served", || cluster.service("h1", "web", 10, &served))?;
+    let served = format!("--replicas=10 --config=big --config=label {a} {b} {image} sleep 1000");
+    timed("served", || cluster.create_service("h1", "web", 10, &served))?;
     let size = cluster.sh("h1", "web.1", "cat /a /b | wc -c")?;
     ensure!(size.trim() == "8191992", "{size}");
     let update = [
@@ -145,7 +138,7 @@ impl Drop for Idle {
 }
 
 #[test]
-fn idle_connections_at_every_listener_keep_no_client_out() -> Result<()> {
+fn idle_connections_on_every_listener_block_no_client() -> Result<()> {
     let mut cluster = Cluster::unformed(2)?;
     let settings = [("docker", 2376), ("cluster", 3376), ("metrics", 9323)];
     for (name, port) in settings {
@@ -157,7 +150,7 @@ fn idle_connections_at_every_listener_keep_no_client_out() -> Result<()> {
     cluster.swarm("h1", &["init", "--advertise-addr", MANAGER])?;
     for user in ["ann", "bob"] {
         let dir = format!("/etc/swarm/{user}");
-        cluster.swarm("h1", &["cert", "create", "--out", &dir, user])?;
+        cluster.cli("h1", &format!("cert create --out {dir} {user}"))?;
         let [from, to] = ["h1", "h2"].map(|host| host_dir(host).join("etc").join(user));
         fs::create_dir(&to)?;
         for file in ["ca.pem", "cert.pem", "key.pem"] {
@@ -176,13 +169,13 @@ fn idle_connections_at_every_listener_keep_no_client_out() -> Result<()> {
         Ok(())
     };
     for user in ["ann", "bob"] {
-        wait_until(PATIENCE, "the API is served", || {
+        wait_until(WAIT_TIMEOUT, "the API is served", || {
             responds(&ping(user, 2376), "OK").map(Some)
         })?;
     }
-    let token = cluster.swarm("h1", &["join-token", "-q", "worker"])?;
+    let token = cluster.cli("h1", "join-token -q worker")?;
     let join = format!("swarm join --token {} {MANAGER}:2377", token.trim());
-    let link = cluster.swarm("h1", &["dashboard"])?;
+    let link = cluster.cli("h1", "dashboard")?;
     let key = link
         .split_whitespace()
         .find_map(|url| url.split_once("key="));
@@ -226,12 +219,12 @@ fn idle_connections_at_every_listener_keep_no_client_out() -> Result<()> {
 
     // A user at the limit gets the reason, and other users are served.
     let held = Idle::open(&cluster, 2376, 520, "/etc/swarm/bob")?;
-    wait_until(PATIENCE, "bob is at the limit", || {
+    wait_until(WAIT_TIMEOUT, "bob is at the limit", || {
         responds(&ping("bob", 2376), "too many connections for bob").map(Some)
     })?;
     responds(&ping("ann", 2376), "OK")?;
     drop(held);
-    wait_until(PATIENCE, "bob is served again", || {
+    wait_until(WAIT_TIMEOUT, "bob is served again", || {
         responds(&ping("bob", 2376), "OK").map(Some)
     })
 }
@@ -250,8 +243,8 @@ fn otlp_works_and_swarmd_restarts_on_a_host_without_root_certificates() -> Resul
     let image = busybox();
     let endpoint = "--log-opt=otlp-endpoint=http://127.0.0.1:4318";
     let command = "echo hello-otlp; exec sleep 1000";
-    let args = ["--log-driver=otlp", endpoint, &image, "sh", "-c", command];
-    let tasks = cluster.service("h1", "web", 1, &args)?;
+    let args = format!("--log-driver=otlp {endpoint} {image} sh -c {}", quote(command));
+    let tasks = cluster.create_service("h1", "web", 1, &args)?;
     cluster.stop("h1")?;
     cluster.start("h1")?;
     let collector = "import socket\n\
@@ -263,7 +256,7 @@ fn otlp_works_and_swarmd_restarts_on_a_host_without_root_certificates() -> Resul
     ensure!(cluster.wait_running("h1", "web", 1)? == tasks);
     ensure!(!cluster.log("h1")?.contains("panicked"));
 
-    // A log that cannot be written is no panic either (exit status 101).
+    // An unwritable log does not cause a panic (exit status 101) either.
     let start = "echo '[' >/etc/swarm/bad.toml; swarmd --config /etc/swarm/bad.toml 2>/dev/full";
     cluster.expect("h1", &[(start, 1, "")])
 }

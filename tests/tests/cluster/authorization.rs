@@ -1,12 +1,12 @@
-//! Roles and limits, judged by what a spec really gets.
+//! Roles and limits, checked against the resources that a spec actually gets.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::lab::wait_until;
 
 const STACK: &str = "com.docker.stack.namespace";
 
-/// A shell on a host, whose `swarm` and `docker` are one user's.
+/// A shell on a host, in which `swarm` and `docker` run as one user.
 struct User<'a> {
     cluster: &'a Cluster,
     host: &'static str,
@@ -22,7 +22,7 @@ impl<'a> User<'a> {
     /// Creates a certificate on h1, and uses it at the `docker-listen` of `at`.
     fn new(cluster: &'a Cluster, at: &str, name: &str, flags: &str) -> Result<Self> {
         let dir = format!("/etc/swarm/{name}");
-        Self::root(cluster, "h1").soon("swarm node ls")?;
+        Self::root(cluster, "h1").wait_for("swarm node ls")?;
         Self::root(cluster, "h1").run(&format!("swarm cert create --out {dir} {flags} {name}"))?;
         let url = format!("tcp://{}:2376", cluster.addr(at)?);
         let env = format!(
@@ -33,7 +33,7 @@ impl<'a> User<'a> {
             host: "h1",
             env,
         };
-        user.soon("docker version")?;
+        user.wait_for("docker version")?;
         Ok(user)
     }
 
@@ -42,13 +42,13 @@ impl<'a> User<'a> {
         Ok(self.cluster.host_sh(self.host, &script)?.trim().to_owned())
     }
 
-    fn soon(&self, script: &str) -> Result<String> {
-        wait_until(PATIENCE, script, || self.run(script).map(Some))
+    fn wait_for(&self, script: &str) -> Result<String> {
+        wait_until(WAIT_TIMEOUT, script, || self.run(script).map(Some))
     }
 
-    fn refused(&self, script: &str, why: &str) -> Result<()> {
-        let said = self.run(&format!("! ({script}) 2>&1"))?;
-        ensure!(said.contains(why), "{script}: {said}");
+    fn fails(&self, script: &str, reason: &str) -> Result<()> {
+        let output = self.run(&format!("! ({script}) 2>&1"))?;
+        ensure!(output.contains(reason), "{script}: {output}");
         Ok(())
     }
 
@@ -60,23 +60,23 @@ impl<'a> User<'a> {
         ))
     }
 
-    /// The managers refuse the mount, or the node rejects the task.
-    fn cannot_mount(&self, name: &str, flags: &str, source: &str, why: &str) -> Result<()> {
-        let said = match self.mount(name, flags, source) {
+    /// Checks that the managers reject the mount, or the node rejects the task.
+    fn cannot_mount(&self, name: &str, flags: &str, source: &str, reason: &str) -> Result<()> {
+        let output = match self.mount(name, flags, source) {
             Err(error) => format!("{error:#}"),
-            Ok(_) => self.soon(&format!(
+            Ok(_) => self.wait_for(&format!(
                 "swarm service ps --no-trunc {name} | grep -E 'Rejected|Running +Running'"
             ))?,
         };
         ensure!(
-            said.contains("permission denied") && said.contains(why),
-            "{source}: {said}"
+            output.contains("permission denied") && output.contains(reason),
+            "{source}: {output}"
         );
         Ok(())
     }
 
     fn reads(&self, service: &str, row: &str) -> Result<()> {
-        self.soon(&format!("swarm service logs {service} | grep {row}"))
+        self.wait_for(&format!("swarm service logs {service} | grep {row}"))
             .map(drop)
     }
 }
@@ -121,7 +121,7 @@ fn a_deployer_gets_no_volume_of_an_admin_or_another_team_by_naming_it() -> Resul
     root.reads("agent", "first")?;
     root.reads("shop_eu_db", "first")?;
     dan.cannot_mount("a", "", "hostdir", "reserved for admins")?;
-    // Only the node can tell what this template names.
+    // Only the node can expand this template.
     root.run("swarm volume create -o type=none -o o=bind -o device=/etc/swarm/dir h1")?;
     dan.cannot_mount(
         "b",
@@ -138,13 +138,13 @@ fn a_deployer_gets_no_volume_of_an_admin_or_another_team_by_naming_it() -> Resul
     ensure!(!root.run("swarm service logs b")?.contains("of-the-host"));
 
     let assign = format!("swarm volume assign --owner {STACK}=shop");
-    shop.refused(&format!("{assign} hostdir"), "permission denied")?;
-    root.refused(&format!("{assign} absent"), "no such volume")?;
-    root.refused("swarm volume assign --owner shop hostdir", "invalid owner")?;
+    shop.fails(&format!("{assign} hostdir"), "permission denied")?;
+    root.fails(&format!("{assign} absent"), "no such volume")?;
+    root.fails("swarm volume assign --owner shop hostdir", "invalid owner")?;
     root.run(&format!("{assign} hostdir shop_eu_db"))?;
     root.run("swarm volume owners | grep 'hostdir  *assigned.*=shop'; swarm volume owners | grep 'state  *admins'")?;
     shop.reads("e", "first")?;
-    wait_until(PATIENCE, "the assignment", || {
+    wait_until(WAIT_TIMEOUT, "the assignment", || {
         shop.mount("f", &own, "hostdir").map(Some)
     })?;
     shop.reads("f", "of-the-host")?;
@@ -166,7 +166,7 @@ fn a_volume_without_a_recorded_owner_goes_to_the_service_that_mounts_it() -> Res
         "swarm volume create shop_old; swarm volume create shop_left; cp {record} /etc/swarm/record"
     ))?;
     root.run(&writer("db --label team=shop", "shop_old"))?;
-    let row = root.soon("swarm service logs --raw db | grep first")?;
+    let row = root.wait_for("swarm service logs --raw db | grep first")?;
     // The record as feature level 7 leaves it.
     root.run(&format!("cp /etc/swarm/record {record}"))?;
     listen(&mut cluster, "h1")?;
@@ -178,7 +178,7 @@ fn a_volume_without_a_recorded_owner_goes_to_the_service_that_mounts_it() -> Res
 }
 
 #[test]
-fn networks_log_addresses_and_rollbacks_give_a_deployer_nothing_of_an_admins() -> Result<()> {
+fn deployer_cannot_escalate_through_networks_log_drivers_or_rollbacks() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     listen(&mut cluster, "h1")?;
     let root = User::root(&cluster, "h1");
@@ -199,7 +199,7 @@ fn networks_log_addresses_and_rollbacks_give_a_deployer_nothing_of_an_admins() -
         "echo 'exit 1' | swarm config update program -",
         "swarm service rollback -d --to 1 tamed",
     ] {
-        accepted.extend(dan.refused(line, "permission denied").err());
+        accepted.extend(dan.fails(line, "permission denied").err());
     }
     ensure!(accepted.is_empty(), "{accepted:#?}");
 
@@ -209,8 +209,8 @@ fn networks_log_addresses_and_rollbacks_give_a_deployer_nothing_of_an_admins() -
         swarm cluster update --disallow privileged")?;
     cluster.wait_running("h1", "probe", 1)?;
     root.run("swarm service update -d --privileged=false --args false probe")?;
-    root.soon("swarm service inspect probe | grep 'cannot be rolled back.*privileged'")?;
-    root.refused("swarm service rollback -d probe", "does not allow")
+    root.wait_for("swarm service inspect probe | grep 'cannot be rolled back.*privileged'")?;
+    root.fails("swarm service rollback -d probe", "does not allow")
 }
 
 #[test]
@@ -224,8 +224,8 @@ fn a_worker_shows_a_team_only_its_own_networks() -> Result<()> {
     for program in ["swarm", "docker"] {
         let seen = rita.run(&format!("{program} network ls"))?;
         ensure!(seen.contains("ours") && !seen.contains("theirs"), "{seen}");
-        let said = rita.run(&format!("! {program} network inspect theirs 2>&1"))?;
-        ensure!(!said.contains("Subnet"), "{said}");
+        let output = rita.run(&format!("! {program} network inspect theirs 2>&1"))?;
+        ensure!(!output.contains("Subnet"), "{output}");
     }
     Ok(())
 }
@@ -243,7 +243,7 @@ fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
     User::root(&cluster, "h1").run("swarm node update --availability active h2")?;
     let check = |cluster: &Cluster| -> Result<()> {
         let plan = User::root(cluster, "h1")
-            .soon("swarm rebalance --dry-run | grep -B9 -A9 'scratch\\.'")?;
+            .wait_for("swarm rebalance --dry-run | grep -B9 -A9 'scratch\\.'")?;
         ensure!(!plan.contains("cache."), "{plan}");
         ensure!(
             plan.contains("Skipping cache: its image has the VOLUME /data"),
@@ -252,9 +252,9 @@ fn rebalancing_leaves_a_task_with_an_unmounted_volume_alone() -> Result<()> {
         Ok(())
     };
     check(&cluster)?;
-    // An agent that starts reports it again for the tasks that it finds.
+    // A restarted agent reports the volume again for its existing tasks.
     cluster.stop("h1")?;
     cluster.start("h1")?;
-    cluster.wait_ready(PATIENCE)?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
     check(&cluster)
 }

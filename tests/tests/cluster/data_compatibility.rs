@@ -1,16 +1,18 @@
-//! What earlier versions have written, every later one reads: the data directories of managers in `tests/cases/stored`.
+//! Managers read the data directories of all earlier versions, archived in `tests/cases/stored`.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
 use swarm_proto::level::LEVEL;
-use swarm_tests::cluster::{Cluster, PATIENCE, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, nginx};
 use swarm_tests::lab::{Lab, LabConfig, host_dir, wait_until};
 
-/// Some are in a snapshot, some in the log behind it.
+use crate::support::Commands as _;
+
+/// Enough networks that some are in a snapshot and some in the log after it.
 const NETWORKS: usize = 50;
-/// Pages that nothing has needed since.
+/// The list commands whose output is stored in each archive.
 const LISTED: [&str; 3] = ["network ls", "service ls", "node ls"];
 /// For each kind of object, the parts of `inspect` that a restart does not change.
 const INSPECTED: [(&str, &[&str]); 3] = [
@@ -50,7 +52,7 @@ fn listed(cluster: &Cluster, host: &str) -> Result<String> {
     Ok(text)
 }
 
-/// The [`INSPECTED`] parts of all objects, by ID.
+/// Returns the [`INSPECTED`] parts of all objects, by ID.
 fn inspected(cluster: &Cluster, host: &str) -> Result<Value> {
     let mut all = Map::new();
     for (kind, parts) in INSPECTED {
@@ -85,7 +87,7 @@ fn ensure_kept(path: &str, stored: &Value, current: &Value) -> Result<()> {
 }
 
 #[test]
-fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
+fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
     let mut archives = Vec::new();
     for entry in std::fs::read_dir(stored())? {
         let path = entry?.path();
@@ -117,26 +119,27 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
             let now = inspected(&cluster, "h1")?;
             ensure_kept(archive, &serde_json::from_str(&before)?, &now)?;
         }
-        // As after a power cut: its containers are gone, and others take their place. The image of then may be gone too.
-        cluster.swarm("h1", &["service", "update", "--image", &nginx(), "web"])?;
+        // As after a power cut, the containers are gone and are replaced. The old image may be gone
+        // too.
+        cluster.cli("h1", &format!("service update --image {} web", nginx()))?;
         for task in cluster.wait_running("h1", "web", 2)? {
             cluster.sh("h1", &task.name, "wget -qO- http://web")?;
         }
         if level >= 2 {
-            // Published since the second level; so are earlier versions kept.
+            // Published ports and previous specs are stored since level 2.
             cluster.host_sh("h1", "curl -fsS http://127.0.0.1:8081")?;
-            cluster.swarm("h1", &["service", "rollback", "--detach", "web"])?;
+            cluster.cli("h1", "service rollback --detach web")?;
         }
         if level >= 4 {
-            cluster.swarm("h1", &["secret", "inspect", "stored"])?;
+            cluster.cli("h1", "secret inspect stored")?;
         }
         if level >= 5 {
             let runs =
-                cluster.swarm("h1", &["service", "runs", "--format", "{{.State}}", "job"])?;
+                cluster.cli("h1", "service runs --format {{.State}} job")?;
             ensure!(runs == "complete\n", "{runs}");
-            cluster.swarm("h1", &["stack", "undo", "shop"])?;
+            cluster.cli("h1", "stack undo shop")?;
             let env = "{{.Spec.TaskTemplate.ContainerSpec.Env}}";
-            let env = cluster.swarm("h1", &["service", "inspect", "--format", env, "shop_web"])?;
+            let env = cluster.cli("h1", &format!("service inspect --format '{env}' shop_web"))?;
             ensure!(env.contains("A=1"), "{env}");
         }
         if level >= 6 {
@@ -147,9 +150,9 @@ fn what_a_manager_of_each_earlier_version_has_stored_is_read() -> Result<()> {
             ensure!(policy.contains("web->fixed"), "{policy}");
             cluster.host_sh("h1", "swarm service create -d --network name=sealed,ip=10.77.0.53 nginx 2>&1 | grep 'in use'")?;
         }
-        // The next address range is one that nobody has.
-        let create = ["network", "create", "--driver", "overlay", "new"];
-        cluster.swarm("h1", &create)?;
+        // The allocator picks an unused subnet.
+        let create = "network create --driver overlay new";
+        cluster.cli("h1", create)?;
     }
     Ok(())
 }
@@ -161,35 +164,24 @@ fn write() -> Result<()> {
     cluster.swarm("h1", &INIT)?;
     cluster.set_snapshot_intervals("h1", [40])?;
     let create =
-        |name: &str| cluster.swarm("h1", &["network", "create", "--driver", "overlay", name]);
+        |name: &str| cluster.cli("h1", &format!("network create --driver overlay {name}"));
     create("net")?;
-    cluster.service(
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &["--network", "net", "--replicas", "2", &nginx()],
+        &format!("--network net --replicas 2 {}", nginx()),
     )?;
     let update = ["service", "update", "--env-add", "A=1"];
     let publish = ["--publish-add", "8081:80", "web"];
     cluster.swarm("h1", &[update.as_slice(), &publish].concat())?;
     cluster.host_sh("h1", "echo kept | swarm secret create stored -")?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &["service", "update", "--secret-add", "stored", "web"],
+        "service update --secret-add stored web",
     )?;
-    let job = [
-        "service",
-        "create",
-        "-q",
-        "--name",
-        "job",
-        "--mode",
-        "replicated-job",
-        "--detach=false",
-        &nginx(),
-        "true",
-    ];
-    cluster.swarm("h1", &job)?;
+    let job = format!("service create -q --name job --mode replicated-job --detach=false {} true", nginx());
+    cluster.cli("h1", &job)?;
     for value in [1, 2] {
         let file = format!(
             "services: {{web: {{image: {}, environment: {{A: {value}}}}}}}",
@@ -228,7 +220,7 @@ fn first_release() -> Result<()> {
          swarm service rm gone &&
          swarm node update --label-add zone=a h1")?;
     cluster.set_snapshot_intervals("h1", [1, 2, 1])?;
-    wait_until(PATIENCE, "there is a snapshot", || {
+    wait_until(WAIT_TIMEOUT, "there is a snapshot", || {
         cluster.newest_snapshot("h1").map(Some)
     })?;
     // The rest is only in the log. That release rejects the removal of a network whose last task is still stopping.

@@ -1,19 +1,22 @@
-//! Figures for Prometheus: a real one scrapes a cluster, and answers every query of the alerts and the board.
+//! Metrics: a real Prometheus scrapes a cluster and runs every query of the alerts and the Grafana
+//! dashboard.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use swarm_tests::cluster::{Cluster, busybox, nginx};
+use swarm_tests::cluster::{Cluster, nginx};
 use swarm_tests::lab::wait_until;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::Commands as _;
 
-/// What each node serves, beside its other settings.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The setting that enables a node's metrics endpoint.
 const SETTING: &str = "metrics-listen = \"0.0.0.0:9323\"";
 
-fn ask(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
+fn run_query(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
     let query = query
         .replace("$__rate_interval", "10s")
         .replace("$service", ".*");
@@ -31,7 +34,7 @@ fn ask(cluster: &Cluster, query: &str) -> Result<Vec<Value>> {
         .unwrap_or_default())
 }
 
-/// Values of "expr" anywhere in the board.
+/// Collects every value of "expr" in the Grafana dashboard.
 fn queries(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(fields) => {
@@ -49,29 +52,16 @@ fn queries(value: &Value, found: &mut Vec<String>) {
 }
 
 #[test]
-fn prometheus_answers_every_query_of_the_alerts_and_the_board() -> Result<()> {
+fn prometheus_evaluates_every_alert_and_grafana_query() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     for host in ["h1", "h2"] {
         cluster.host_sh(host, &format!("echo '{SETTING}' >>/etc/swarm/swarmd.toml"))?;
         cluster.stop(host)?;
         cluster.start(host)?;
     }
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "net"])?;
-    let web = [
-        "service",
-        "create",
-        "--quiet",
-        "--name",
-        "web",
-        "--network",
-        "net",
-        "--replicas",
-        "2",
-    ];
-    cluster.swarm(
-        "h1",
-        &[&web[..], &["--publish", "8080:80", &nginx()]].concat(),
-    )?;
+    cluster.cli("h1", "network create --driver overlay net")?;
+    cluster.cli("h1", &format!("service create --quiet --name web --network net --replicas 2 --publish 8080:80 \
+         {}", nginx()))?;
     cluster.wait_running("h1", "web", 2)?;
     for path in ["health", "ready"] {
         cluster.host_sh("h2", &format!("curl -sf http://127.0.0.1:9323/{path}"))?;
@@ -100,35 +90,35 @@ fn prometheus_answers_every_query_of_the_alerts_and_the_board() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("prometheus.yml"), settings)?;
     std::fs::copy(deploy.join("alerts.yml"), dir.path().join("alerts.yml"))?;
-    let place = dir.path().display();
+    let work_dir = dir.path().display();
     cluster.host_sh(
         "h1",
-        &format!("promtool check config {place}/prometheus.yml"),
+        &format!("promtool check config {work_dir}/prometheus.yml"),
     )?;
     cluster.host_sh(
         "h1",
-        &format!("prometheus --config.file={place}/prometheus.yml --storage.tsdb.path={place}/data >{place}/log 2>&1 & echo $! >{place}/pid"),
+        &format!("prometheus --config.file={work_dir}/prometheus.yml --storage.tsdb.path={work_dir}/data >{work_dir}/log 2>&1 & echo $! >{work_dir}/pid"),
     )?;
-    let tried = all_answer(&cluster, &deploy);
-    cluster.host_sh("h1", &format!("kill $(cat {place}/pid); while kill -0 $(cat {place}/pid) 2>/dev/null; do sleep 0.1; done"))?;
+    let tried = check_queries(&cluster, &deploy);
+    cluster.host_sh("h1", &format!("kill $(cat {work_dir}/pid); while kill -0 $(cat {work_dir}/pid) 2>/dev/null; do sleep 0.1; done"))?;
     tried
 }
 
-fn all_answer(cluster: &Cluster, deploy: &Path) -> Result<()> {
+fn check_queries(cluster: &Cluster, deploy: &Path) -> Result<()> {
     // Rates need two scrapes.
-    wait_until(PATIENCE, "Prometheus has scraped both nodes twice", || {
-        let ups = ask(cluster, "count_over_time(up[1m])").unwrap_or_default();
+    wait_until(WAIT_TIMEOUT, "Prometheus has scraped both nodes twice", || {
+        let ups = run_query(cluster, "count_over_time(up[1m])").unwrap_or_default();
         let twice =
             |up: &Value| up["value"][1].as_str().and_then(|n| n.parse::<u32>().ok()) > Some(2);
         Ok((ups.len() == 2 && ups.iter().all(twice)).then_some(()))
     })?;
     let board: Value = serde_json::from_str(&std::fs::read_to_string(deploy.join("board.json"))?)?;
-    let mut asked = Vec::new();
-    queries(&board, &mut asked);
-    ensure!(asked.len() > 15, "{asked:?}");
-    for query in asked {
-        // Nothing has failed yet: that one has nothing to show.
-        let found = ask(cluster, &query)?;
+    let mut panel_queries = Vec::new();
+    queries(&board, &mut panel_queries);
+    ensure!(panel_queries.len() > 15, "{panel_queries:?}");
+    for query in panel_queries {
+        // Nothing has failed, so the query for failures has no result.
+        let found = run_query(cluster, &query)?;
         ensure!(
             !found.is_empty() || query.contains("failures"),
             "{query} finds nothing"
@@ -140,40 +130,10 @@ fn all_answer(cluster: &Cluster, deploy: &Path) -> Result<()> {
         .filter_map(|line| line.trim().strip_prefix("expr: "));
     for alert in alerts {
         ensure!(
-            ask(cluster, alert)?.is_empty(),
+            run_query(cluster, alert)?.is_empty(),
             "{alert} is true, though all is well"
         );
     }
-    Ok(())
-}
-
-#[test]
-fn logs_go_where_their_driver_says() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    let image = busybox();
-    for port in ["5514", "5515"] {
-        let listen = ["nc", "-l", "-p", port];
-        let name = format!("server{port}");
-        let run = ["run", "-d", "--network", "host", "--name", &name, &image];
-        cluster.swarm("h1", &[&run[..], &listen].concat())?;
-    }
-    let driver = ["--log-driver", "syslog", "--log-opt", "tag=mine"];
-    let said = [image.as_str(), "sh", "-c", "echo here; sleep 1000"];
-    let to = ["--log-opt", "syslog-address=tcp://127.0.0.1:5514"];
-    let create = ["service", "create", "--quiet", "--name", "web"];
-    cluster.swarm("h1", &[&create[..], &driver, &to, &said].concat())?;
-    let to = ["--log-opt", "syslog-address=tcp://127.0.0.1:5515"];
-    let run = ["run", "-d", "--name", "own"];
-    cluster.swarm("h1", &[&run[..], &driver, &to, &said].concat())?;
-    for server in ["server5514", "server5515"] {
-        wait_until(PATIENCE, &format!("{server} has the line"), || {
-            let lines = cluster.swarm("h1", &["logs", server])?;
-            Ok((lines.contains(" mine[") && lines.contains("]: here")).then_some(()))
-        })?;
-    }
-    // Whatever the driver: the node has them, too.
-    ensure!(cluster.swarm("h1", &["service", "logs", "--raw", "web"])? == "here\n");
-    ensure!(cluster.swarm("h1", &["logs", "own"])? == "here\n");
     Ok(())
 }
 
@@ -183,15 +143,15 @@ fn a_manager_without_a_quorum_is_not_ready() -> Result<()> {
     cluster.host_sh("h1", &format!("echo '{SETTING}' >>/etc/swarm/swarmd.toml"))?;
     cluster.stop("h1")?;
     cluster.start("h1")?;
-    let says = |cluster: &Cluster, status: u16, has_leader: u8| {
-        let ask = format!(
+    let wait_status = |cluster: &Cluster, status: u16, has_leader: u8| {
+        let script = format!(
             "curl -si 127.0.0.1:9323/ready | grep '^HTTP/1.1 {status}' && curl -s 127.0.0.1:9323/metrics | grep '^swarm_raft_has_leader {has_leader}'"
         );
-        wait_until(PATIENCE, &ask, || cluster.host_sh("h1", &ask).map(Some))
+        wait_until(WAIT_TIMEOUT, &script, || cluster.host_sh("h1", &script).map(Some))
     };
-    says(&cluster, 200, 1)?;
+    wait_status(&cluster, 200, 1)?;
     cluster.kill("h2")?;
-    says(&cluster, 503, 0)?;
+    wait_status(&cluster, 503, 0)?;
     cluster.start("h2")?;
-    says(&cluster, 200, 1).map(drop)
+    wait_status(&cluster, 200, 1).map(drop)
 }

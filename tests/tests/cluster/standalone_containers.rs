@@ -1,12 +1,14 @@
-//! People's own containers by `swarm run` and what goes with it, and Docker's API over TLS.
+//! Standalone containers through `swarm run` and related commands, and Docker's API over TLS.
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::lab::wait_until;
 
-/// A script on the host, how it ends, and the last line that it says. In this order.
+use crate::support::Commands as _;
+
+/// Host scripts, run in order, with the expected exit code and last line of output.
 const RUNS: &[(&str, i32, &str)] = &[
-    // Short names; the image is fetched at first.
+    // Short image names; the first use pulls the image.
     ("swarm run --rm busybox echo hello", 0, "hello"),
     (
         "swarm images --format '{{.Repository}}:{{.Tag}}'",
@@ -30,7 +32,7 @@ const RUNS: &[(&str, i32, &str)] = &[
         125,
         "",
     ),
-    // Nothing of those is left.
+    // None of these containers is left.
     ("swarm ps -aq | wc -l", 0, "0"),
     // Input and output.
     (
@@ -43,7 +45,7 @@ const RUNS: &[(&str, i32, &str)] = &[
         0,
         "9000000",
     ),
-    // Nobody reads on; the program goes on to its end.
+    // The reader exits early, and the program still runs to completion.
     (
         "swarm run --rm --name loud busybox sh -c 'yes | head -n 100000' | head -n 1; swarm wait loud >/dev/null 2>&1; true",
         0,
@@ -64,7 +66,7 @@ const RUNS: &[(&str, i32, &str)] = &[
         125,
         "the input device is not a TTY",
     ),
-    // A person leaves, and comes back.
+    // A user detaches and attaches again.
     (
         "printf ab | script -qec 'swarm run -it --name left --detach-keys a,b busybox cat' /dev/null >/dev/null; \
          swarm inspect -f '{{.State.Status}}' left",
@@ -79,14 +81,14 @@ const RUNS: &[(&str, i32, &str)] = &[
     ),
     ("swarm start -a -i talk <<<again", 4, "got again"),
     ("swarm rm talk", 0, "talk"),
-    // Signals are passed on.
+    // Signals are forwarded.
     (
         "swarm run --rm busybox sh -c 'trap \"exit 9\" TERM; echo ready; while :; do sleep 0.1; done' >/tmp/said & \
          until grep -q ready /tmp/said; do sleep 0.1; done; kill $!; wait $!",
         9,
         "",
     ),
-    // One that stays.
+    // A long-running container.
     (
         "swarm run -d --name web -p 8080:80 -v data:/data -l a=b nginx | tr -d '\\n' | wc -c",
         0,
@@ -191,12 +193,12 @@ const RUNS: &[(&str, i32, &str)] = &[
 ];
 
 #[test]
-fn people_run_containers_with_the_verbs_they_know() -> Result<()> {
+fn container_commands_behave_like_dockers() -> Result<()> {
     let cluster = Cluster::unformed(1)?;
     cluster.expect("h1", RUNS)
 }
 
-/// As `docker` says them on a manager.
+/// `docker` scripts for a manager, in the format of [`RUNS`].
 const NAMES: &[(&str, i32, &str)] = &[
     (
         "docker network create one >/dev/null; docker network create -d overlay --attachable all >/dev/null",
@@ -209,13 +211,13 @@ const NAMES: &[(&str, i32, &str)] = &[
         0,
         "",
     ),
-    // By its hostname, too.
+    // A container also resolves by its hostname.
     (
         "docker run --rm --network one busybox wget -qO- http://site/host",
         0,
         "site",
     ),
-    // One that runs finds others as soon as it is connected, and itself.
+    // A running container resolves other containers and itself as soon as it is connected.
     (
         "docker run -d --name client busybox sleep 1000000 >/dev/null",
         0,
@@ -246,20 +248,20 @@ const NAMES: &[(&str, i32, &str)] = &[
 ];
 
 #[test]
-fn names_and_links_are_as_with_docker() -> Result<()> {
+fn dns_names_and_links_behave_like_dockers() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let scripts: Vec<String> = (NAMES.iter())
         .map(|(script, ..)| format!("export DOCKER_HOST=unix:///run/swarm/docker.sock; {script}"))
         .collect();
     let expected = scripts.iter().zip(NAMES);
     let expected: Vec<_> = expected
-        .map(|(script, (_, code, said))| (script.as_str(), *code, *said))
+        .map(|(script, (_, code, last))| (script.as_str(), *code, *last))
         .collect();
     cluster.expect("h1", &expected)
 }
 
 #[test]
-fn people_use_docker_from_elsewhere_with_a_certificate_until_it_is_revoked() -> Result<()> {
+fn remote_docker_works_with_a_certificate_until_it_is_revoked() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     let dir = tempfile::tempdir()?;
     let alice = dir.path().join("alice").display().to_string();
@@ -274,7 +276,7 @@ fn people_use_docker_from_elsewhere_with_a_certificate_until_it_is_revoked() -> 
         cluster.stop(host)?;
         cluster.start(host)?;
     }
-    cluster.swarm("h1", &["cert", "create", "--out", &alice, "alice"])?;
+    cluster.cli("h1", &format!("cert create --out {alice} alice"))?;
     let docker = |host: &str, line: &str| {
         cluster.in_switch(&format!(
             "exec 2>&1; unset DOCKER_HOST DOCKER_CONTEXT; \
@@ -283,45 +285,45 @@ fn people_use_docker_from_elsewhere_with_a_certificate_until_it_is_revoked() -> 
     };
     for (number, host) in [(1, "h1"), (2, "h2")] {
         let addr = format!("172.30.99.{number}:2376");
-        wait_until(PATIENCE, "the node lets alice in", || {
+        wait_until(WAIT_TIMEOUT, "the node lets alice in", || {
             let name = docker(&addr, "info --format '{{.Name}}' || true")?;
             Ok((name.trim() == host).then_some(()))
         })
         .with_context(|| docker(&addr, "info").unwrap_or_default())?;
     }
-    let said = docker("172.30.99.2:2376", "run --rm busybox echo hello")?;
-    ensure!(said.ends_with("hello\n"), "{said}");
+    let output = docker("172.30.99.2:2376", "run --rm busybox echo hello")?;
+    ensure!(output.ends_with("hello\n"), "{output}");
     // The whole cluster as one engine, at a manager.
     let there = "run --rm --env constraint:node==h2 busybox echo hello";
-    let said = docker("172.30.99.1:3376", there)?;
-    ensure!(said.ends_with("hello\n"), "{said}");
+    let output = docker("172.30.99.1:3376", there)?;
+    ensure!(output.ends_with("hello\n"), "{output}");
     let nodes = docker("172.30.99.1:3376", "info")?;
     ensure!(nodes.contains("Nodes: 2"), "{nodes}");
-    // Without a certificate, or with that of a node, nobody is let in.
+    // A client without a certificate is rejected.
     for port in [2376, 3376] {
         let curl = format!("curl -sk -m 5 https://172.30.99.1:{port}/_ping || echo refused");
         ensure!(cluster.in_switch(&curl)?.trim() == "refused");
     }
-    // One that is revoked ends what is open, too.
+    // Revoking a certificate also closes its open connections.
     let events = std::thread::scope(|scope| -> Result<String> {
         let events = scope.spawn(|| docker("172.30.99.2:2376", "events || true"));
-        wait_until(PATIENCE, "alice is connected", || {
+        wait_until(WAIT_TIMEOUT, "alice is connected", || {
             let script = "ss -Htn state established '( sport = :2376 )' | wc -l";
             Ok((cluster.host_sh("h2", script)?.trim() != "0").then_some(()))
         })?;
-        cluster.swarm("h1", &["cert", "revoke", "alice"])?;
+        cluster.cli("h1", "cert revoke alice")?;
         match events.join() {
-            Ok(said) => said,
+            Ok(output) => output,
             Err(_) => anyhow::bail!("docker events panicked"),
         }
     })?;
     ensure!(!events.contains("Terminated"), "{events}");
     for addr in ["172.30.99.1:2376", "172.30.99.2:2376", "172.30.99.1:3376"] {
-        wait_until(PATIENCE, "alice is refused", || {
-            let said = docker(addr, "ps || echo refused")?;
-            Ok(said.ends_with("refused\n").then_some(()))
+        wait_until(WAIT_TIMEOUT, "alice is refused", || {
+            let output = docker(addr, "ps || echo refused")?;
+            Ok(output.ends_with("refused\n").then_some(()))
         })?;
     }
-    ensure!(cluster.swarm("h1", &["cert", "ls", "-q"])?.is_empty());
+    ensure!(cluster.cli("h1", "cert ls -q")?.is_empty());
     Ok(())
 }

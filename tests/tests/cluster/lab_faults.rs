@@ -1,19 +1,21 @@
-//! The lab's verbs: each does what it says, to that host only, and is undone.
+//! The lab's fault injection: each fault affects only the named host, and `heal` undoes it.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT};
 use swarm_tests::lab::wait_until;
 
-/// Pings once; whether an answer came within a second.
+use crate::support::Commands as _;
+
+/// Returns whether one ping gets a reply within a second.
 fn reaches(cluster: &Cluster, from: &str, to: &str) -> Result<bool> {
     let addr = cluster.addr(to)?.to_owned();
     let output = cluster.run(from, &["ping", "-c", "1", "-W", "1", &addr])?;
     Ok(output.status.success())
 }
 
-/// Echo requests that arrive at `to` of those that `from` sends.
+/// Sends three pings from `from`, and returns how many arrive at `to`.
 fn requests_that_arrive(cluster: &Cluster, from: &str, to: &str) -> Result<usize> {
     let count = |text: &str| -> usize {
         text.lines()
@@ -30,38 +32,38 @@ fn requests_that_arrive(cluster: &Cluster, from: &str, to: &str) -> Result<usize
 }
 
 #[test]
-fn cuts_and_losses_are_of_the_hosts_named_and_healed() -> Result<()> {
+fn cuts_and_packet_loss_affect_only_the_named_hosts_until_healed() -> Result<()> {
     let cluster = Cluster::unformed(3)?;
-    // One way: requests of h1 do not arrive; those of h3 do, and their answers do not.
+    // A one-way cut: h1's requests do not arrive, but h3's do.
     ensure!(requests_that_arrive(&cluster, "h1", "h3")? == 3);
     cluster.cut_one_way("h1", "h3")?;
     ensure!(
         requests_that_arrive(&cluster, "h1", "h3")? == 0,
-        "h1 is heard"
+        "h1's packets arrive"
     );
     ensure!(
         requests_that_arrive(&cluster, "h3", "h1")? == 3,
-        "h3 is not heard"
+        "h3's packets do not arrive"
     );
     ensure!(reaches(&cluster, "h1", "h2")?);
     cluster.heal()?;
     ensure!(reaches(&cluster, "h1", "h3")?);
 
-    // A half each way: a quarter of 200 comes back, give or take much.
+    // With 50% loss in each direction, about a quarter of 200 pings get a reply.
     cluster.lose("h1", 5000)?;
     let addr = cluster.addr("h1")?.to_owned();
     let script = format!("ping -q -c 200 -i 0.005 -W 1 {addr} || true");
-    let said = cluster.host_sh("h2", &script)?;
-    let received: u32 = said
+    let printed = cluster.host_sh("h2", &script)?;
+    let received: u32 = printed
         .split(',')
         .find_map(|part| part.trim().strip_suffix(" received")?.parse().ok())
         .unwrap_or(0);
     ensure!(
         (10..=100).contains(&received),
-        "{received} of 200 answered: {said}"
+        "{received} of 200 answered: {printed}"
     );
     ensure!(reaches(&cluster, "h2", "h3")?, "another link loses packets");
-    // A later share takes the place of an earlier one.
+    // A new loss rate replaces the previous one.
     cluster.lose("h1", 10_000)?;
     ensure!(!reaches(&cluster, "h2", "h1")?);
     cluster.heal()?;
@@ -94,7 +96,7 @@ fn cuts_and_losses_are_of_the_hosts_named_and_healed() -> Result<()> {
 }
 
 #[test]
-fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> Result<()> {
+fn disk_and_clock_faults_affect_a_running_swarmd_until_healed() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
     let pid = cluster.swarmd("h1")?;
     let mut number = 0;
@@ -102,7 +104,7 @@ fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> 
         number += 1;
         let name = format!("n{number}");
         let began = Instant::now();
-        cluster.swarm("h1", &["network", "create", "--driver", "overlay", &name])?;
+        cluster.cli("h1", &format!("network create --driver overlay {name}"))?;
         Ok(began.elapsed())
     };
     write(&cluster)?;
@@ -118,24 +120,24 @@ fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> 
         "a write took {quick:?} after heal"
     );
 
-    // The clock that objects are stamped with.
+    // Check the clock that timestamps objects.
     let year = |cluster: &Cluster, name: &str| -> Result<String> {
         let format = "{{.Created}}";
-        let created = cluster.swarm("h1", &["network", "inspect", "--format", format, name])?;
+        let created = cluster.cli("h1", &format!("network inspect --format '{format}' {name}"))?;
         Ok(created.trim().chars().take(4).collect())
     };
     let now = year(&cluster, "n1")?;
     cluster.skew("h1", "+87600h".parse()?)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "later"])?;
+    cluster.cli("h1", "network create --driver overlay later")?;
     let later = year(&cluster, "later")?;
     ensure!(
         later.parse::<u32>()? >= now.parse::<u32>()? + 9,
         "made in {later}, ten years after {now}"
     );
     cluster.heal()?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "again"])?;
+    cluster.cli("h1", "network create --driver overlay again")?;
     ensure!(year(&cluster, "again")? == now);
-    // Whatever swarmd starts knows nothing of it.
+    // Child processes of swarmd do not inherit the faults.
     let own = swarm_tests::lab::host_dir("h1");
     let inherited = cluster.host_sh(
         "h1",
@@ -144,18 +146,18 @@ fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> 
             own.display()
         ),
     )?;
-    // swarmd's own, as it was started: what it gives on has none.
+    // Only swarmd itself has the variable.
     ensure!(
         inherited.trim() == "1",
         "{inherited} processes have the variable"
     );
     ensure!(cluster.swarmd("h1")? == pid, "swarmd was restarted");
 
-    // Without space a manager ends itself and says why, and goes on once there is some.
+    // On a full disk a manager exits and logs why. It starts again once there is space.
     cluster.full_disk("h1")?;
-    // It may end before it has answered.
+    // It may exit before it responds.
     let _ = write(&cluster);
-    wait_until(PATIENCE, "the manager without space ends itself", || {
+    wait_until(WAIT_TIMEOUT, "the manager exits on the full disk", || {
         Ok(cluster.swarmd("h1").is_err().then_some(()))
     })?;
     let log = std::fs::read_to_string(swarm_tests::lab::host_dir("h1").join("swarmd.log"))?;
@@ -166,8 +168,8 @@ fn disks_and_clocks_are_wrong_while_swarmd_runs_and_right_again_after_heal() -> 
     );
     cluster.heal()?;
     cluster.start("h1")?;
-    cluster.wait_ready(PATIENCE)?;
-    let listed = cluster.swarm("h1", &["network", "ls", "--format", "{{.Name}}"])?;
+    cluster.wait_ready(WAIT_TIMEOUT)?;
+    let listed = cluster.cli("h1", "network ls --format {{.Name}}")?;
     ensure!(listed.lines().any(|line| line == "again"), "{listed}");
     Ok(())
 }

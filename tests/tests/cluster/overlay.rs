@@ -1,33 +1,27 @@
-//! Docker's multi-host walk-through, from the outside: what a container sees,
-//! who answers, and what is on the wire.
+//! Overlay networks as in Docker's multi-host walkthrough: interfaces, DNS, load balancing and the
+//! packets on the wire.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox, nginx};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::wait_until;
+
+use crate::support::{Commands as _, quote};
 
 #[test]
 fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &["network", "create", "--driver", "overlay", "my-net"],
+        "network create --driver overlay my-net",
     )?;
-    let web = cluster.service(
+    let web = cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--network",
-            "my-net",
-            "--replicas",
-            "2",
-            "--constraint",
-            "node.hostname!=h3",
-            &nginx(),
-        ],
+        &format!("--network my-net --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
     )?;
     let mut nodes: Vec<_> = web.iter().map(|task| task.node.as_str()).collect();
     nodes.sort_unstable();
@@ -37,7 +31,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
     );
     cluster.client("h1", "client", "h3", "my-net")?;
 
-    // What the container sees.
+    // The container's interfaces.
     let addr = cluster.sh("h3", "client.1", "ip addr")?;
     let eth0 = section(&addr, "eth0").context("no eth0")?;
     let eth1 = section(&addr, "eth1").context("no eth1")?;
@@ -55,7 +49,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
     let resolv = cluster.sh("h3", "client.1", "cat /etc/resolv.conf")?;
     ensure!(resolv.contains("nameserver 127.0.0.11"), "{resolv}");
 
-    // Names.
+    // DNS.
     let page = cluster.sh("h3", "client.1", "wget -qO- http://web")?;
     ensure!(page.contains("Welcome to nginx!"), "{page}");
     cluster.sh(
@@ -93,7 +87,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
         "1000 fetches over two replicas: {counts:?}"
     );
 
-    // Outside through eth1, masqueraded: the lab's registry has no route to 172.18.0.0/16.
+    // Egress through eth1 is masqueraded: the lab's registry has no route to 172.18.0.0/16.
     cluster.sh(
         "h3",
         "client.1",
@@ -112,7 +106,7 @@ fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
 #[test]
 fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "quiet"])?;
+    cluster.cli("h1", "network create --driver overlay quiet")?;
     let mut captures = Vec::new();
     for host in ["h1", "h2", "h3"] {
         let child = cluster
@@ -132,30 +126,22 @@ fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
         captures.push((host, child));
     }
     for (host, _) in &captures {
-        wait_until(PATIENCE, "tcpdump captures", || {
+        wait_until(WAIT_TIMEOUT, "tcpdump captures", || {
             Ok(cluster
                 .host_sh(host, "test -s /run/swarm/capture")
                 .is_ok()
                 .then_some(()))
         })?;
     }
-    cluster.service(
+    cluster.create_service(
         "h1",
         "web",
         2,
-        &[
-            "--network",
-            "quiet",
-            "--replicas",
-            "2",
-            "--constraint",
-            "node.hostname!=h3",
-            &nginx(),
-        ],
+        &format!("--network quiet --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
     )?;
     cluster.client("h1", "client", "h3", "quiet")?;
     cluster.sh("h3", "client.1", "for i in 1 2 3 4 5 6; do wget -qO- http://web >/dev/null || exit 1; done; ping -c 2 -W 2 tasks.web")?;
-    // An address of the subnet that nobody has: asked for inside, never outside.
+    // ARP requests for an unused address of the subnet must not leave the host.
     let _ = cluster.sh(
         "h3",
         "client.1",
@@ -185,18 +171,11 @@ fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
 }
 
 #[test]
-fn an_internal_network_has_no_way_out() -> Result<()> {
+fn internal_network_has_no_egress() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &[
-            "network",
-            "create",
-            "--driver",
-            "overlay",
-            "--internal",
-            "inside",
-        ],
+        "network create --driver overlay --internal inside",
     )?;
     cluster.client("h1", "a", "h1", "inside")?;
     cluster.client("h1", "b", "h2", "inside")?;
@@ -217,7 +196,7 @@ fn an_internal_network_has_no_way_out() -> Result<()> {
 #[test]
 fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    let id = cluster.swarm("h1", &["network", "create", "--driver", "overlay", "lazy"])?;
+    let id = cluster.cli("h1", "network create --driver overlay lazy")?;
     let id = id.trim();
     // Each node lists its own bridge with an ID of its own, also before it has run a task.
     let own = |host: &str| -> Result<String> {
@@ -233,18 +212,12 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
         );
     }
     ensure!(before[0] != before[1] && before[1] != before[2]);
-    cluster.swarm("h2", &["network", "inspect", "swarm_gwbridge"])?;
-    cluster.service(
+    cluster.cli("h2", "network inspect swarm_gwbridge")?;
+    cluster.create_service(
         "h1",
         "web",
         1,
-        &[
-            "--network",
-            "lazy",
-            "--constraint",
-            "node.hostname==h1",
-            &nginx(),
-        ],
+        &format!("--network lazy --constraint node.hostname==h1 {}", nginx()),
     )?;
     ensure!(
         trace(&cluster, "h1")? != Trace::default(),
@@ -256,24 +229,15 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
             "{host} has a trace of the network: {:?}",
             trace(&cluster, host)?
         );
-        let listed = cluster.swarm(host, &["network", "ls", "--no-trunc"])?;
+        let listed = cluster.cli(host, "network ls --no-trunc")?;
         ensure!(
             !listed.contains(id),
             "{host} lists a network that it does not hold: {listed}"
         );
     }
-    cluster.swarm(
+    cluster.cli(
         "h1",
-        &[
-            "service",
-            "update",
-            "--detach",
-            "--constraint-rm",
-            "node.hostname==h1",
-            "--replicas",
-            "3",
-            "web",
-        ],
+        "service update --detach --constraint-rm node.hostname==h1 --replicas 3 web",
     )?;
     let tasks = cluster.wait_running("h1", "web", 3)?;
     ensure!(
@@ -290,7 +254,7 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
             trace(&cluster, host)? != Trace::default(),
             "{host} runs a task on the network"
         );
-        let listed = cluster.swarm(host, &["network", "ls", "--no-trunc"])?;
+        let listed = cluster.cli(host, "network ls --no-trunc")?;
         ensure!(
             listed.contains(id),
             "{host} does not list the network: {listed}"
@@ -303,12 +267,13 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
     let subnet = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
     let inspected = ["network", "inspect", "--format", subnet, "swarm_gwbridge"];
     ensure!(cluster.swarm("h2", &inspected)?.starts_with("172.18."));
-    // Scaled back, it is gone within a second. A busy machine may be slower once, not each time.
-    let mut fastest = PATIENCE;
+    // After scaling down, the network is gone within a second. Take the best of three runs, because
+    // the machine may be busy.
+    let mut fastest = WAIT_TIMEOUT;
     for _ in 0..3 {
         let start = Instant::now();
-        cluster.swarm("h1", &["service", "scale", "--detach", "web=1"])?;
-        wait_until(PATIENCE, "two hosts have no trace of the network", || {
+        cluster.cli("h1", "service scale --detach web=1")?;
+        wait_until(WAIT_TIMEOUT, "two hosts have no trace of the network", || {
             let mut clean = 0;
             for host in ["h1", "h2", "h3"] {
                 clean += usize::from(trace(&cluster, host)? == Trace::default());
@@ -316,16 +281,16 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
             Ok((clean == 2).then_some(()))
         })?;
         fastest = fastest.min(start.elapsed());
-        cluster.swarm("h1", &["service", "scale", "--detach", "web=3"])?;
+        cluster.cli("h1", "service scale --detach web=3")?;
         cluster.wait_running("h1", "web", 3)?;
     }
     ensure!(
         fastest < Duration::from_secs(1),
         "gone after {fastest:?} at best"
     );
-    cluster.swarm("h1", &["service", "rm", "web"])?;
+    cluster.cli("h1", "service rm web")?;
     for host in ["h1", "h2", "h3"] {
-        wait_until(PATIENCE, "the network is gone with its last task", || {
+        wait_until(WAIT_TIMEOUT, "the network is gone with its last task", || {
             Ok((trace(&cluster, host)? == Trace::default()).then_some(()))
         })
         .with_context(|| format!("{host}: {:?}", trace(&cluster, host)))?;
@@ -336,22 +301,13 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
 #[test]
 fn dnsrr_answers_with_every_task_and_aliases_work() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.swarm("h1", &["network", "create", "--driver", "overlay", "names"])?;
-    cluster.service(
+    cluster.cli("h1", "network create --driver overlay names")?;
+    cluster.create_service(
         "h1",
         "db",
         3,
-        &[
-            "--network",
-            "name=names,alias=store",
-            "--endpoint-mode",
-            "dnsrr",
-            "--replicas",
-            "3",
-            &busybox(),
-            "sleep",
-            "1000000",
-        ],
+        &format!("--network name=names,alias=store --endpoint-mode dnsrr --replicas 3 {} sleep \
+         1000000", busybox()),
     )?;
     cluster.client("h1", "client", "h2", "names")?;
     for name in ["db", "tasks.db", "store"] {
@@ -365,14 +321,14 @@ fn dnsrr_answers_with_every_task_and_aliases_work() -> Result<()> {
     Ok(())
 }
 
-/// What of overlay networks is in a host's kernel.
+/// The kernel objects of overlay networks on a host.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Trace {
     namespaces: Vec<String>,
     links: Vec<String>,
     /// Forwarding entries to other hosts, in the host's own namespace.
     forwarding: Vec<String>,
-    /// Packet rules, but for those of the gateway bridge, which belong to no network.
+    /// nftables tables, except that of the gateway bridge, which belongs to no network.
     rules: Vec<String>,
 }
 
@@ -410,4 +366,21 @@ fn section<'a>(addr: &'a str, interface: &str) -> Option<&'a str> {
 fn word_after<'a>(text: &'a str, what: &str) -> Option<&'a str> {
     let start = text.find(what)? + what.len();
     text[start..].split_whitespace().next()
+}
+
+#[test]
+fn network_can_be_removed_and_recreated_right_after_its_service() -> Result<()> {
+    let cluster = Cluster::up(2, 1)?;
+    let image = busybox();
+    // The task ignores its stop signal, so its addresses stay allocated for a while.
+    let stubborn = "trap '' TERM; while :; do sleep 0.1; done";
+    for _ in 0..4 {
+        let network = "network create --driver overlay --subnet 10.77.0.0/24 net";
+        cluster.cli("h1", network)?;
+        cluster.create_service("h1", "s", 2, &format!("--network net --replicas 2 --stop-grace-period 2s {image} sh -c {}", quote(stubborn)))?;
+        cluster.host_sh("h1", "swarm service rm s && swarm network rm net")?;
+        let left = cluster.cli("h1", "network ls --format {{.Name}}")?;
+        ensure!(!left.lines().any(|name| name == "net"), "{left}");
+    }
+    Ok(())
 }

@@ -1,13 +1,13 @@
-//! Users' text in terminals, and `cp`.
+//! Control characters in user-supplied text are escaped before they reach a terminal.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::wait_until;
 
 /// Sets the title, clears the screen (by ESC and by C1), reverses the text, and forges a row and a column.
 const HOSTILE: &str = "é\u{1b}]0;T\u{7}\u{1b}[2J\u{9b}2J\u{7f}\u{202e}\r\nFORGED\tCELL";
-/// What is shown of it, before and after the line feed. The shim turns that into a space in its errors.
+/// The escaped form, before and after the line feed, which the shim's errors turn into a space.
 const ESCAPED: [&str; 2] = [
     r"é\u001b]0;T\u0007\u001b[2J\u009b2J\u007f\u202e\r",
     r"FORGED\tCELL",
@@ -40,7 +40,7 @@ fn control_characters_are_escaped_in_tables_and_messages_but_not_in_streams_or_j
     );
     let errors = output(&cluster, &setup)?;
     ensure!(errors.is_empty(), "{errors}");
-    wait_until(PATIENCE, "the task has failed and the others wrote", || {
+    wait_until(WAIT_TIMEOUT, "the task has failed and the others wrote", || {
         let script = "swarm service ps --no-trunc bad; swarm service logs talker; swarm logs box";
         Ok((output(&cluster, script)?.matches("FORGED").count() == 3).then_some(()))
     })?;
@@ -111,82 +111,4 @@ fn control_characters_are_escaped_in_tables_and_messages_but_not_in_streams_or_j
         ensure!(text == format!("{HOSTILE}\n"), "{script}: {text:?}");
     }
     Ok(())
-}
-
-#[test]
-fn cp_follows_no_link_below_its_destination() -> Result<()> {
-    let cluster = Cluster::up(1, 1)?;
-    let dir = tempfile::tempdir()?;
-    cluster.swarm(
-        "h1",
-        &["run", "-d", "--name", "box", &busybox(), "sleep", "1000"],
-    )?;
-    let cases = [
-        (
-            r#"mkdir host out; echo mine >host/marker; swarm exec box sh -c "mkdir /logs; ln -s $PWD/host /logs/x; ln -s $PWD/host /top"
-            swarm cp box:/logs out && swarm cp box:/logs out && swarm cp box:/top out && test -L out/logs/x -a -L out/top"#,
-            0,
-            "",
-        ),
-        (
-            "swarm exec box sh -c 'rm /logs/x /top; mkdir /logs/x /top; echo theirs | tee /logs/x/marker >/top/marker; ln -s logs /link'",
-            0,
-            "",
-        ),
-        (
-            "swarm cp box:/logs out; echo $? $(cat host/marker)",
-            0,
-            "1 mine",
-        ),
-        (
-            "swarm cp -a box:/logs/. out/logs; echo $? $(cat host/marker)",
-            0,
-            "1 mine",
-        ),
-        (
-            "swarm cp -L box:/link/. out/logs; echo $? $(cat host/marker)",
-            0,
-            "1 mine",
-        ),
-        (
-            "swarm cp box:/top out; echo $? $(cat host/marker)",
-            0,
-            "1 mine",
-        ),
-        // The copy has the name that was typed, not one that the container chose.
-        (
-            "swarm cp -L box:/link out && cat out/link/x/marker",
-            0,
-            "theirs",
-        ),
-        // A directory's only entry is not mistaken for the directory.
-        (
-            "swarm cp box:/logs/. flat && cat flat/x/marker",
-            0,
-            "theirs",
-        ),
-        // A link that was typed is followed, on both sides.
-        (
-            "ln -s flat typed; swarm cp box:/top typed && cat flat/top/marker",
-            0,
-            "theirs",
-        ),
-        (
-            "swarm cp host/marker box:/link && swarm exec box cat /logs/marker",
-            0,
-            "mine",
-        ),
-        (
-            "mkdir root; swarm cp box:/ root && cat root/top/marker",
-            0,
-            "theirs",
-        ),
-    ];
-    let scripts =
-        cases.map(|(script, ..)| format!("cd {} || exit; {script}", dir.path().display()));
-    let cases = scripts.iter().zip(cases);
-    let cases: Vec<_> = cases
-        .map(|(script, (_, code, last))| (script.as_str(), code, last))
-        .collect();
-    cluster.expect("h1", &cases)
 }

@@ -1,12 +1,13 @@
-//! IPv6: in overlays, under them, and to the outside.
+//! IPv6 in overlays, in the underlay and for external traffic.
 
 use anyhow::{Result, ensure};
-use swarm_tests::cluster::{Cluster, PATIENCE, busybox};
+use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, busybox};
 use swarm_tests::lab::wait_until;
 
 use super::{Steps as _, captured, form};
+use crate::support::Commands as _;
 
-/// Host n is fd99::n, the switch fd99::fe.
+/// Adds IPv6 addresses: fd99::n for host n, and fd99::fe for the switch.
 fn give_ipv6(cluster: &Cluster) -> Result<()> {
     cluster.in_switch("ip address add fd99::fe/64 dev br0 nodad")?;
     cluster.hosts().iter().try_for_each(|host| {
@@ -19,9 +20,9 @@ fn give_ipv6(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Waits until a page is what the outside gets from there.
+/// Waits until an external client gets `page` from `url`.
 fn outside_gets(cluster: &Cluster, url: &str, page: &str) -> Result<()> {
-    wait_until(PATIENCE, url, || {
+    wait_until(WAIT_TIMEOUT, url, || {
         let got = cluster.in_switch(&format!("curl -gsSm 2 'http://{url}'"))?;
         ensure!(got.trim() == page, "{got}");
         Ok(Some(()))
@@ -29,13 +30,13 @@ fn outside_gets(cluster: &Cluster, url: &str, page: &str) -> Result<()> {
 }
 
 #[test]
-fn both_families_have_names_balancing_published_ports_and_a_way_out() -> Result<()> {
+fn dual_stack_network_has_dns_balancing_published_ports_and_egress() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    cluster.typed("cluster update --dispatcher-heartbeat 20s")?;
+    cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
     give_ipv6(&cluster)?;
     cluster.host_sh("h2", "ip6tables-nft -P FORWARD DROP")?;
-    cluster.refuses("network create --subnet fd01::/64 both", "--ipv6")?;
-    cluster.typed("network create --ipv6 --attachable --subnet fd01::/112 both")?;
+    cluster.cli_fails("h1", "network create --subnet fd01::/64 both", "--ipv6")?;
+    cluster.cli("h1", "network create --ipv6 --attachable --subnet fd01::/112 both")?;
     cluster.server("a", "h1", "--network both")?;
     let ports = "--publish 8080:80 --publish mode=host,published=8081,target=80 --publish [fd99::3]:8082:80";
     cluster.server("b", "h2", &format!("--network both {ports}"))?;
@@ -47,17 +48,17 @@ fn both_families_have_names_balancing_published_ports_and_a_way_out() -> Result<
         ("-type=AAAA tasks.b", "fd01::5"),
         ("fd01::5", "b.1."),
     ] {
-        let said = cluster.sh("h1", "a.1", &format!("nslookup {question}"))?;
-        ensure!(said.contains(answer), "{question}: {said}");
+        let output = cluster.sh("h1", "a.1", &format!("nslookup {question}"))?;
+        ensure!(output.contains(answer), "{question}: {output}");
     }
     ensure!(cluster.fetch("a", "[fd01::4]/cgi-bin/caller")? == "[fd01::3]");
     ensure!(cluster.fetch("a", "[fd01::4]/large")?.len() == 1_000_000);
-    cluster.typed("net check a b:80")?;
+    cluster.cli("h1", "net check a b:80")?;
     let own = format!(
         "run --rm --network both --ip6 fd01::77 {} wget -qO- 'http://[fd01::3]/cgi-bin/caller'",
         busybox()
     );
-    ensure!(cluster.typed(&own)?.trim() == "[fd01::77]");
+    ensure!(cluster.cli("h1", &own)?.trim() == "[fd01::77]");
 
     let published = |cluster: &Cluster| {
         for at in [
@@ -76,15 +77,15 @@ fn both_families_have_names_balancing_published_ports_and_a_way_out() -> Result<
         "curl -gsSm 5 -o /dev/null '[fd99::3]:8080/large' && ! curl -gsm 5 '[fd99::1]:8082'",
     )?;
     cluster.host_sh("h2", "curl -gsSm 5 '[fd99::2]:8080' && curl -gsSm 5 '[fd99::2]:8081' && { curl -gsm 5 '[::1]:8080'; [ $? = 7 ]; }")?;
-    // The outside sees the node.
+    // Egress traffic has the node's address.
     ensure!(cluster.fetch("a", "[fd99::2]:8081/cgi-bin/caller")? == "[fd99::1]");
     cluster.kill("h2")?;
     cluster.host_sh("h2", "nft flush ruleset")?;
     cluster.start("h2")?;
     published(&cluster)?;
 
-    // Nothing else is reached, and the host is no router.
-    cluster.typed("network create --ipv6 other")?;
+    // Nothing else is reachable, and the host does not route other traffic.
+    cluster.cli("h1", "network create --ipv6 other")?;
     cluster.server("c", "h1", "--network other")?;
     let behind = cluster.inside(
         "a",
@@ -108,10 +109,10 @@ fn both_families_have_names_balancing_published_ports_and_a_way_out() -> Result<
 }
 
 #[test]
-fn nodes_that_speak_ipv6_carry_every_kind_of_network() -> Result<()> {
+fn ipv6_underlay_carries_every_kind_of_network() -> Result<()> {
     let cluster = Cluster::unformed(2)?;
     give_ipv6(&cluster)?;
-    // h2 finds out by itself which of its addresses leads there.
+    // h2 detects which of its addresses reaches the manager.
     form(&cluster, "--advertise-addr fd99::1", "[fd99::1]")?;
     let routed =
         "--ipv6 --subnet fd99::1:0/112 --opt com.docker.network.bridge.gateway_mode_ipv6=routed";
@@ -122,7 +123,7 @@ fn nodes_that_speak_ipv6_carry_every_kind_of_network() -> Result<()> {
         ("routed", routed),
     ] {
         let (a, b) = (format!("a-{name}"), format!("b-{name}"));
-        cluster.typed(&format!("network create {flags} {name}"))?;
+        cluster.cli("h1", &format!("network create {flags} {name}"))?;
         cluster.server(&a, "h1", &format!("--network {name}"))?;
         cluster.server(
             &b,
@@ -135,7 +136,7 @@ fn nodes_that_speak_ipv6_carry_every_kind_of_network() -> Result<()> {
             "{name}: {seen}"
         );
         ensure!(cluster.fetch(&a, &format!("{b}/large"))?.len() == 1_000_000);
-        cluster.typed(&format!("net check {a} {b}:80"))?;
+        cluster.cli("h1", &format!("net check {a} {b}:80"))?;
     }
     ensure!(
         cluster
@@ -143,7 +144,7 @@ fn nodes_that_speak_ipv6_carry_every_kind_of_network() -> Result<()> {
             .iter()
             .all(|addr| addr.starts_with("fd"))
     );
-    // A routed container shows its own address, and is reached there at its published ports only.
+    // A routed container sends from its own address, where only its published ports are reachable.
     let seen = captured(&cluster, || {
         cluster
             .inside("a-routed", "ping -c 1 -w 20 fd99::fe")
@@ -152,8 +153,8 @@ fn nodes_that_speak_ipv6_carry_every_kind_of_network() -> Result<()> {
     ensure!(seen.contains("fd99::1:3 > fd99::fe"), "{seen}");
     outside_gets(&cluster, "[fd99::1:5]/cgi-bin/caller", "[fd99::fe]")?;
     cluster.in_switch("! curl -gsm 1 '[fd99::1:5]:81'")?;
-    cluster.typed("service rm b-routed")?;
-    wait_until(PATIENCE, "its address is given up", || {
+    cluster.cli("h1", "service rm b-routed")?;
+    wait_until(WAIT_TIMEOUT, "its address is given up", || {
         cluster
             .host_sh(
                 "h2",
