@@ -3,7 +3,7 @@
 //!
 //! `project` reads, interpolates and merges the files; `service` and its sibling modules convert
 //! each key. An unsupported key is never ignored: it is reported with its file and line.
-//! `docs/compose-file.md` lists every key.
+//! `docs/reference/compose.md` lists every key.
 
 mod context;
 mod depends;

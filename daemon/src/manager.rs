@@ -125,7 +125,7 @@ impl ManagerContext {
         }
     }
 
-    /// Rotates the data key if it could decrypt a kept log. Call this before the key file is
+    /// Rotates the data key if it could decrypt a retained log. Call this before the key file is
     /// unlocked or used for a new log.
     pub(crate) fn rotate_data_key(&self) -> Result<()> {
         if self.raft_dir.rotate_data_key()?

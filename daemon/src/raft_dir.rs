@@ -29,7 +29,7 @@ pub(crate) enum Reason {
     Demoted,
     /// The cluster continued in a later epoch, which may lack changes that this log has.
     LaterEpoch,
-    /// The operator is restoring a kept log.
+    /// The operator is restoring a retained log.
     Replaced,
     /// A membership file is missing or the log is unreadable, so the log may still be needed.
     Unexplained,
@@ -113,7 +113,7 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Returns the names of the kept logs, oldest first.
+    /// Returns the names of the retained logs, oldest first.
     pub(crate) fn kept_names(&self) -> Vec<String> {
         let dirs = self.disk.list(&self.data_dir.join(KEPT));
         let mut names: Vec<String> = (dirs.unwrap_or_default().iter())
@@ -124,15 +124,15 @@ impl RaftDir {
         names
     }
 
-    /// Looks up a kept log by one of [`RaftDir::kept_names`].
+    /// Looks up a retained log by one of [`RaftDir::kept_names`].
     pub(crate) fn kept(&self, name: &str) -> Result<KeptLog> {
         let names = self.kept_names();
         if names.is_empty() {
-            bail!("this node has no kept log");
+            bail!("this node has no retained log");
         }
         if !names.iter().any(|known| known == name) {
             bail!(
-                "no kept log is named {name:?}; available: {}",
+                "no retained log is named {name:?}; available: {}",
                 names.join(", ")
             );
         }
@@ -143,7 +143,7 @@ impl RaftDir {
         })
     }
 
-    /// Makes a kept log the Raft directory, which must not exist. The node's key file must have the log's data key.
+    /// Makes a retained log the Raft directory, which must not exist. The node's key file must have the log's data key.
     pub(crate) async fn reinstate(&self, kept: &KeptLog) -> Result<()> {
         self.move_dir(&kept.dir, &self.path()).await?;
         self.remove_stray_keys()
@@ -165,7 +165,7 @@ impl RaftDir {
         Ok(())
     }
 
-    /// Rotates the data key if the current one could decrypt a kept log, and returns whether it
+    /// Rotates the data key if the current one could decrypt a retained log, and returns whether it
     /// did. This is needed because a worker's key file is never locked.
     pub(crate) fn rotate_data_key(&self) -> Result<bool, KeyStoreError> {
         if self.has_log() || self.kept_names().is_empty() {

@@ -250,7 +250,7 @@ impl Disk for MemoryDisk {
     }
 
     async fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let count = self.state.lock().change.len();
+        let count = self.state.lock().dir_changes.len();
         self.faults.sync(dir).await?;
         let mut state = self.state.lock();
         let state = &mut *state;

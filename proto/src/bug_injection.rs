@@ -229,13 +229,16 @@ mod tests {
 
     #[test]
     fn the_documentation_lists_every_bug() {
-        let catalogue = include_str!("../../docs/museum.md");
+        let catalogue = include_str!("../../docs/internals/bug-injection.md");
         for info in ALL {
             let row = format!(
                 "| `{}` | {} | {} | {} |",
                 info.name, info.what, info.known_from, info.caught_by
             );
-            assert!(catalogue.contains(&row), "not in docs/museum.md: {row}");
+            assert!(
+                catalogue.contains(&row),
+                "not in docs/internals/bug-injection.md: {row}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A public interface as plain data, and its comparison with those of the releases in `tests/cases/releases`.
 //!
-//! Shared by the tests of `swarm` and `swarmd`. `docs/compatibility.md` describes the files.
+//! Shared by the tests of `swarm` and `swarmd`. `docs/reference/compatibility.md` describes the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -118,7 +118,7 @@ pub fn assert_compatible(breaks: &[String]) {
     assert!(
         breaks.is_empty(),
         "these changes break clients of a release; restore each item or keep an alias \
-         (docs/compatibility.md):\n{}",
+         (docs/reference/compatibility.md):\n{}",
         breaks.join("\n")
     );
 }

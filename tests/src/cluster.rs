@@ -100,14 +100,18 @@ impl Cluster {
     /// # Errors
     /// Fails after [`WAIT_TIMEOUT`]; the error includes the output of `service ps`.
     pub fn wait_running(&self, host: &str, service: &str, count: usize) -> Result<Vec<TaskLine>> {
-        wait_until(WAIT_TIMEOUT, &format!("{count} tasks of {service} run"), || {
-            let mut tasks = self.tasks(host, service)?;
-            tasks.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(
-                (tasks.len() == count && tasks.iter().all(|task| task.state == "Running"))
-                    .then_some(tasks),
-            )
-        })
+        wait_until(
+            WAIT_TIMEOUT,
+            &format!("{count} tasks of {service} run"),
+            || {
+                let mut tasks = self.tasks(host, service)?;
+                tasks.sort_by(|a, b| a.name.cmp(&b.name));
+                Ok(
+                    (tasks.len() == count && tasks.iter().all(|task| task.state == "Running"))
+                        .then_some(tasks),
+                )
+            },
+        )
         .with_context(|| {
             self.swarm(host, &["service", "ps", "--no-trunc", service])
                 .unwrap_or_default()

@@ -2,19 +2,19 @@
 //! compares the facts that a probe collects inside the container.
 //!
 //! Cases and images are defined in `tests/cases`. Each engine has a [`driver::Driver`]. Intended
-//! differences are listed with their reasons in `docs/compare.md`.
+//! differences are listed with their reasons in `docs/internals/docker-comparison.md`.
 
-pub mod tally;
 pub mod archive;
 pub mod case;
+pub mod cluster_script;
 pub mod driver;
 pub mod facts;
 pub mod images;
 pub mod kernel;
 pub mod normalizer;
 pub mod samples;
-pub mod cluster_script;
 pub mod shell_script;
+pub mod tally;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;

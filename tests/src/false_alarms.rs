@@ -19,11 +19,11 @@ use swarm_proto::v1::{
     ListNodesRequest, NodeState, NodeStatus, ObjectKind, WatchAction, WatchRequest, object,
 };
 
+use crate::cluster::{WAIT_TIMEOUT, busybox};
+use crate::lab::{Lab, host_dir, wait_until};
 use crate::linearizability::history::ClientId;
 use crate::linearizability::nemesis::leader;
 use crate::linearizability::workload::{Client, Shared, connect};
-use crate::cluster::{WAIT_TIMEOUT, busybox};
-use crate::lab::{Lab, host_dir, wait_until};
 
 /// Clients that write while disks stall.
 const CLIENTS: u16 = 6;
@@ -99,13 +99,12 @@ impl Report {
     /// # Errors
     /// Fails on the first violated expectation; the error includes the report.
     pub fn verdict(self) -> Result<Self> {
-        ensure!(
-            self.down.is_empty(),
-            "a busy node was marked Down:\n{self}"
-        );
+        ensure!(self.down.is_empty(), "a busy node was marked Down:\n{self}");
         ensure!(self.elections == 0, "a busy leader was lost:\n{self}");
         ensure!(
-            self.silences.iter().all(|(_, time)| *time < DETECTION_DEADLINE),
+            self.silences
+                .iter()
+                .all(|(_, time)| *time < DETECTION_DEADLINE),
             "an unreachable node was marked Down too late:\n{self}"
         );
         ensure!(
@@ -284,14 +283,18 @@ pub fn run(lab: &mut Lab, options: &Options) -> Result<Report> {
     let states = Arc::new(Mutex::new(States::default()));
     runtime.spawn(watch_nodes(1, states.clone()));
     let hosts = lab.hosts();
-    wait_until(WAIT_TIMEOUT, "the watch has said that all are Ready", || {
-        let states = states.lock();
-        let ready = states
-            .now
-            .values()
-            .filter(|state| **state == NodeState::Ready);
-        Ok((ready.count() == hosts.len()).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the watch has said that all are Ready",
+        || {
+            let states = states.lock();
+            let ready = states
+                .now
+                .values()
+                .filter(|state| **state == NodeState::Ready);
+            Ok((ready.count() == hosts.len()).then_some(()))
+        },
+    )?;
     let mut report = Report::default();
     report.loads.push(("before".into(), load()));
     let cpu_load = CpuLoad::start()?;
@@ -333,13 +336,17 @@ fn silences(lab: &Lab, states: &Mutex<States>, report: &mut Report) -> Result<()
                 lab.cut(&victim, other)?;
             }
         }
-        let down = wait_until(WAIT_TIMEOUT, &format!("{victim} is Down after {how}"), || {
-            let states = states.lock();
-            let found = states.changes[from..]
-                .iter()
-                .find(|(_, name, state)| *name == victim && *state == NodeState::Down);
-            Ok(found.map(|(at, ..)| *at))
-        })?;
+        let down = wait_until(
+            WAIT_TIMEOUT,
+            &format!("{victim} is Down after {how}"),
+            || {
+                let states = states.lock();
+                let found = states.changes[from..]
+                    .iter()
+                    .find(|(_, name, state)| *name == victim && *state == NodeState::Down);
+                Ok(found.map(|(at, ..)| *at))
+            },
+        )?;
         report
             .silences
             .push((format!("{victim} {how}"), down - silent));

@@ -26,9 +26,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 pub use self::processes::alive;
-use self::processes::{
-    Namespaces, enter, is_holder, namespaces_of, processes_in, remove_cgroups,
-};
+use self::processes::{Namespaces, enter, is_holder, namespaces_of, processes_in, remove_cgroups};
 pub use self::wait::{time_until, wait_until};
 
 /// The images, kept between labs because making them takes a while.

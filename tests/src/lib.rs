@@ -5,15 +5,15 @@
 
 #[cfg(feature = "measure")]
 pub mod bench;
+#[cfg(feature = "measure")]
+pub mod bug_injection;
 pub mod cluster;
 pub mod compare;
 pub mod engine;
-pub mod faults;
 #[cfg(feature = "measure")]
 pub mod false_alarms;
+pub mod faults;
 pub mod lab;
 #[cfg(feature = "measure")]
 pub mod linearizability;
 pub mod load;
-#[cfg(feature = "measure")]
-pub mod bug_injection;

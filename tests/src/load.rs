@@ -328,7 +328,12 @@ impl ExternalClients {
     }
 }
 
-fn call(addr: std::net::SocketAddr, client: Client, stop: &AtomicBool, detector: &PauseDetector) -> RequestResults {
+fn call(
+    addr: std::net::SocketAddr,
+    client: Client,
+    stop: &AtomicBool,
+    detector: &PauseDetector,
+) -> RequestResults {
     let keep_alive = client != Client::OneShot;
     let (transit, pause) = match client {
         Client::Distant => (TRANSIT, Duration::ZERO),

@@ -46,7 +46,7 @@ pub(crate) async fn adopt(
         // Records are written before the first start, so this one was lost. The container may hold
         // data.
         if *state != ContainerState::Created {
-            tracing::error!(container = %left, "a container has no record and is left untouched; see docs/deletion.md");
+            tracing::error!(container = %left, "a container has no record and is left untouched; see docs/reference/deletion.md");
             continue;
         }
         tracing::warn!(container = %left, "removing a container whose creation did not finish");

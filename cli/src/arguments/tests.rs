@@ -1,6 +1,7 @@
 //! Tests of `arguments.rs`.
 
 mod compat;
+mod reference;
 
 use super::*;
 use crate::{ClusterCommand, Command, service};

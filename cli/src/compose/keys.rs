@@ -2,7 +2,7 @@
 
 use super::fields::Fields;
 
-/// Keys that follow the Compose specification, except as noted in `docs/compose-file.md`.
+/// Keys that follow the Compose specification, except as noted in `docs/reference/compose.md`.
 pub const SUPPORTED: [&str; 72] = [
     "blkio_config",
     "build",

@@ -15,12 +15,12 @@ use crate::quorum_recovery::counts;
 use crate::raft_dir::{KeptLog, Reason};
 
 impl Node {
-    /// Returns the names of this node's kept logs, oldest first.
+    /// Returns the names of this node's retained logs, oldest first.
     pub(crate) fn kept_logs(&self) -> Vec<String> {
         self.raft_dir.kept_names()
     }
 
-    /// Makes this node the only manager of the state in a kept log, under its former node ID.
+    /// Makes this node the only manager of the state in a retained log, under its former node ID.
     ///
     /// The log is moved only in the last step, so the command can be repeated after a crash.
     pub(crate) async fn restore_kept(&self, request: RestoreRequest) -> Result<Recovered, Status> {
@@ -100,24 +100,24 @@ impl Node {
         self.restart(guard).await?;
         switched.map_err(failed)?;
         Ok(Recovered {
-            warnings: credential_warnings(cluster, "the kept log"),
+            warnings: credential_warnings(cluster, "the retained log"),
             ..recovered(&before, &state)
         })
     }
 }
 
-/// Reads the key file of a kept log. Fails with `PERMISSION_DENIED` if `unlock_key` does not
+/// Reads the key file of a retained log. Fails with `PERMISSION_DENIED` if `unlock_key` does not
 /// unlock it.
 fn open_keys(kept: &KeptLog, unlock_key: &str) -> Result<Stored, Status> {
     let unlocked = UnlockKey::parse(unlock_key).map_or(Ok(()), |key| kept.keys.unlock(key));
     match unlocked.and_then(|()| kept.keys.load()) {
         Ok(Some(stored)) => Ok(stored),
         Ok(None) => Err(Status::failed_precondition(format!(
-            "the kept log cannot be decrypted without its key file, {}",
+            "the retained log cannot be decrypted without its key file, {}",
             kept.keys.path().display()
         ))),
         Err(KeyStoreError::Locked) => Err(Status::permission_denied(
-            "the kept log is locked: it needs the unlock key that was valid when the log was set \
+            "the retained log is locked: it needs the unlock key that was valid when the log was set \
              aside",
         )),
         Err(error) => Err(failed(error)),

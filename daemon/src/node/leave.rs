@@ -127,11 +127,11 @@ impl Node {
         })
     }
 
-    /// Deletes the node's membership state. Images and kept logs remain.
+    /// Deletes the node's membership state. Images and retained logs remain.
     pub(super) async fn forget(&self, reason: Reason) -> anyhow::Result<()> {
         // Remove the settings first: without them the node does not resume.
         Settings::remove(&self.env.data_dir)?;
-        // Retire the log before wiping the keys, because a kept log needs a copy of them.
+        // Retire the log before wiping the keys, because a retained log needs a copy of them.
         self.raft_dir.retire(reason).await?;
         self.keys.wipe()?;
         let agent_dir = self.env.data_dir.join("agent");

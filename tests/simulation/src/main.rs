@@ -1,4 +1,4 @@
-//! `sim`: the deterministic simulation. See `docs/simulation.md`.
+//! `sim`: the deterministic simulation. See `docs/internals/simulation.md`.
 
 mod bug_injection;
 mod check;
@@ -29,7 +29,7 @@ use crate::world::SECOND;
 struct Args {
     /// "museum": inject each known bug in turn and check that it is caught.
     what: Option<What>,
-    /// Inject this bug (see docs/museum.md).
+    /// Inject this bug (see docs/internals/bug-injection.md).
     #[arg(long)]
     bug: Option<String>,
     /// With "museum", test only this bug.

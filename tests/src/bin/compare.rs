@@ -12,12 +12,12 @@ use clap::Parser;
 use regex::Regex;
 use serde_json::{from_value, json};
 use swarm_tests::cluster::Cluster;
-use swarm_tests::compare::tally::Tally;
 use swarm_tests::compare::case::{self, Case};
+use swarm_tests::compare::cluster_script::{self, Script};
 use swarm_tests::compare::driver::{Client, Containers, Driver, Services};
 use swarm_tests::compare::facts::{Difference, ENDS, Reason, differences, reasons};
-use swarm_tests::compare::cluster_script::{self, Script};
 use swarm_tests::compare::shell_script::{self, Terminal};
+use swarm_tests::compare::tally::Tally;
 use swarm_tests::compare::{Outcome, archive, images, kernel, run, samples};
 use swarm_tests::engine::{self, Engine};
 use swarm_tests::lab::{self, IMAGE_DIR, REGISTRY};
@@ -58,7 +58,7 @@ fn main() -> Result<ExitCode> {
         return compare_cluster_scripts(
             &args,
             &dir.join("talks"),
-            &reasons(&here.join("../docs/compare.md"), "")?,
+            &reasons(&here.join("../docs/internals/docker-comparison.md"), "")?,
         );
     }
     if args.docker {
@@ -66,8 +66,8 @@ fn main() -> Result<ExitCode> {
             &args,
             &dir.join("docker"),
             &reasons(
-                &here.join("../docs/compare.md"),
-                "Those of `tests/compare --docker`",
+                &here.join("../docs/internals/docker-comparison.md"),
+                "## Differences in the Docker API",
             )?,
         );
     }
@@ -82,7 +82,7 @@ fn main() -> Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let reasons = reasons(&here.join("../docs/compare.md"), "")?;
+    let reasons = reasons(&here.join("../docs/internals/docker-comparison.md"), "")?;
     make_images(&images, &chosen)?;
     let start = Instant::now();
     let (docker, ours) = both(&chosen, &args.probe)?;
@@ -127,7 +127,7 @@ fn main() -> Result<ExitCode> {
     for (number, reason) in reasons.iter().enumerate() {
         if whole && !report.used.contains(&number) {
             println!(
-                "docs/compare.md explains a difference that is not there: {}",
+                "docs/internals/docker-comparison.md explains a difference that is not there: {}",
                 reason.line
             );
         }
@@ -206,9 +206,15 @@ fn selected_scripts(args: &Args, dir: &Path) -> Result<Vec<Script>> {
     let patterns = patterns(&args.cases)?;
     let mut talks = cluster_script::read(dir)?;
     talks.retain(|script| {
-        patterns.is_empty() || patterns.iter().any(|pattern| pattern.is_match(&script.name))
+        patterns.is_empty()
+            || patterns
+                .iter()
+                .any(|pattern| pattern.is_match(&script.name))
     });
-    ensure!(!talks.is_empty(), "no script matches; use --list to see the names");
+    ensure!(
+        !talks.is_empty(),
+        "no script matches; use --list to see the names"
+    );
     if args.list {
         for script in &talks {
             println!("{:24} {} lines", script.name, script.lines.len());
@@ -284,7 +290,7 @@ fn compare_shell_scripts(args: &Args, dir: &Path, reasons: &[Reason]) -> Result<
         let names: Vec<&str> = scripts.iter().map(|script| script.name.as_str()).collect();
         for reason in answers.unused(&names) {
             println!(
-                "docs/compare.md explains a difference that is not there: {}",
+                "docs/internals/docker-comparison.md explains a difference that is not there: {}",
                 reason.line
             );
         }

@@ -1,4 +1,4 @@
-//! Command line of the linearizability and false-alarm tests. See `docs/faults.md`.
+//! Command line of the linearizability and false-alarm tests. See `docs/internals/testing.md`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -31,7 +31,7 @@ struct Args {
     /// Only inject faults whose name contains this text (repeatable); "nothing" selects none
     #[arg(long)]
     only: Vec<String>,
-    /// Inject this bug from docs/museum.md into the managers, and pass only if it is detected
+    /// Inject this bug from docs/internals/bug-injection.md into the managers, and pass only if it is detected
     #[arg(long)]
     bug: Option<String>,
     #[command(subcommand)]

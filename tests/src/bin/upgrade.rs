@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use clap::Parser;
 use swarm_proto::level::LEVEL;
-use swarm_tests::cluster::{Cluster, WAIT_TIMEOUT, TaskLine, busybox, nginx};
+use swarm_tests::cluster::{Cluster, TaskLine, WAIT_TIMEOUT, busybox, nginx};
 use swarm_tests::lab::{Lab, LabConfig, wait_until};
 use swarm_tests::load::{Fetcher, Writer, container_pid};
 

@@ -106,7 +106,7 @@ pub fn differences(expected: &Facts, actual: &Facts) -> Vec<Difference> {
         .collect()
 }
 
-/// An intended difference: one row of a table in `docs/compare.md`.
+/// An intended difference: one row of a table in `docs/internals/docker-comparison.md`.
 #[derive(Debug)]
 pub struct Reason {
     /// The row's text, for display.
@@ -124,7 +124,12 @@ impl Reason {
     /// Whether the row matches this difference.
     #[must_use]
     pub fn explains(&self, case: &str, difference: &Difference) -> bool {
-        let texts = [case, &difference.fact, &difference.expected, &difference.actual];
+        let texts = [
+            case,
+            &difference.fact,
+            &difference.expected,
+            &difference.actual,
+        ];
         self.patterns
             .iter()
             .zip(texts)

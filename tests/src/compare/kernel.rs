@@ -74,7 +74,10 @@ pub fn snapshot(cluster: &Cluster, host: &str) -> Result<Resources> {
 pub fn leaked(cluster: &Cluster, host: &str, before: &Resources) -> Result<Vec<String>> {
     let mut more = Vec::new();
     let gone = wait_until(WAIT_TIMEOUT, "nothing is left", || {
-        more = snapshot(cluster, host)?.difference(before).cloned().collect();
+        more = snapshot(cluster, host)?
+            .difference(before)
+            .cloned()
+            .collect();
         Ok(more.is_empty().then_some(()))
     });
     match gone {

@@ -13,9 +13,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
+use super::cluster_script::Script;
 use super::facts::Facts;
 use super::normalizer::{self, Normalizer};
-use super::cluster_script::Script;
 use crate::lab::{REGISTRY, wait_until};
 
 /// Timeout for an `await` directive.

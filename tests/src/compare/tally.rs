@@ -51,7 +51,11 @@ impl<'a> Tally<'a> {
             if reason.is_some() && !self.all {
                 continue;
             }
-            let Difference { fact, expected, actual } = difference;
+            let Difference {
+                fact,
+                expected,
+                actual,
+            } = difference;
             let [expected, actual] =
                 [expected, actual].map(|text| -> String { text.chars().take(SHOWN).collect() });
             println!("{script}: {fact}\n    docker  {expected}\n    swarm   {actual}");

@@ -53,7 +53,9 @@ fn poll<T>(
         };
         if Instant::now() > end {
             return match last {
-                Some(error) => Err(error.context(format!("timed out after {limit:?} waiting until {what}"))),
+                Some(error) => {
+                    Err(error.context(format!("timed out after {limit:?} waiting until {what}")))
+                }
                 None => Err(anyhow!("timed out after {limit:?} waiting until {what}")),
             };
         }

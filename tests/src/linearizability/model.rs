@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 
-use super::history::{Response, Request, ObjectHistory, Record, Observed};
 use super::checker::{Call, Model, Verdict, check};
+use super::history::{ObjectHistory, Observed, Record, Request, Response};
 
 /// Maximum search steps per object.
 const BUDGET: u64 = 20_000_000;
@@ -177,7 +177,9 @@ fn steps(history: &ObjectHistory) -> Result<(ObjectModel, Vec<Call<Step>>), Stri
             (Request::Remove, Response::Gone) => Step::Gone(None),
             // A read without a response adds no constraint.
             (Request::Get, Response::Unknown) => continue,
-            (operation, response) => return Err(format!("{operation:?} was answered {response:?}")),
+            (operation, response) => {
+                return Err(format!("{operation:?} was answered {response:?}"));
+            }
         };
         calls.push(Call {
             call: record.call,

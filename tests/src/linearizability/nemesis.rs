@@ -179,10 +179,14 @@ impl<'a> Nemesis<'a> {
                 self.lab.swarm(&other, &["node", "demote", &host])?;
                 self.wait_manager(&other, &host, false)?;
                 if fault == Fault::Demote {
-                    wait_until(WAIT_TIMEOUT, "the demoted manager has become a worker", || {
-                        let args = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
-                        Ok((self.lab.swarm(&host, &args)?.trim() == "false").then_some(()))
-                    })?;
+                    wait_until(
+                        WAIT_TIMEOUT,
+                        "the demoted manager has become a worker",
+                        || {
+                            let args = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
+                            Ok((self.lab.swarm(&host, &args)?.trim() == "false").then_some(()))
+                        },
+                    )?;
                 }
                 self.hold();
                 self.lab.swarm(&other, &["node", "promote", &host])?;
@@ -263,16 +267,20 @@ impl<'a> Nemesis<'a> {
     }
 
     fn wait_manager(&self, via: &str, host: &str, manager: bool) -> Result<()> {
-        wait_until(WAIT_TIMEOUT, &format!("{host} is a manager: {manager}"), || {
-            let listing = self.lab.swarm(
-                via,
-                &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
-            )?;
-            let listed = listing
-                .lines()
-                .any(|line| line.trim() != host && line.starts_with(&format!("{host} ")));
-            Ok((listed == manager).then_some(()))
-        })
+        wait_until(
+            WAIT_TIMEOUT,
+            &format!("{host} is a manager: {manager}"),
+            || {
+                let listing = self.lab.swarm(
+                    via,
+                    &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"],
+                )?;
+                let listed = listing
+                    .lines()
+                    .any(|line| line.trim() != host && line.starts_with(&format!("{host} ")));
+                Ok((listed == manager).then_some(()))
+            },
+        )
     }
 }
 

@@ -10,13 +10,13 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::history::{ObjectHistory, ClientId};
+use super::checker::Verdict;
+use super::history::{ClientId, ObjectHistory};
 use super::model;
 use super::nemesis::{ALL, Fault, Nemesis};
 use super::workload::{Client, Shared};
 use crate::cluster::busybox;
 use crate::lab::Lab;
-use super::checker::Verdict;
 
 /// Number of histories that get a stale read as a negative control.
 const CONTROLS: usize = 50;

@@ -27,7 +27,7 @@ use swarm_proto::v1::{
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::history::{Response, Request, History, Record, Observed, ClientId};
+use super::history::{ClientId, History, Observed, Record, Request, Response};
 use crate::lab::host_dir;
 
 /// Objects in use at a time.
@@ -429,7 +429,14 @@ impl Client {
         }
     }
 
-    fn record(&self, shared: &Shared, object: &str, start: Start, operation: Request, response: Response) {
+    fn record(
+        &self,
+        shared: &Shared,
+        object: &str,
+        start: Start,
+        operation: Request,
+        response: Response,
+    ) {
         let record = Record {
             call: start.call,
             ret: shared.history.tick(),
@@ -483,7 +490,13 @@ impl Client {
             };
             let begun = Start { ..*begun };
             let seen = found.get(&object.name).cloned();
-            self.record(shared, &object.name, begun, Request::Get, Response::Saw(seen));
+            self.record(
+                shared,
+                &object.name,
+                begun,
+                Request::Get,
+                Response::Saw(seen),
+            );
         }
         Outcome::Answered(Response::Saw(None))
     }
@@ -510,7 +523,9 @@ impl Client {
         match seen {
             Ok(Some(seen)) => Outcome::Answered(Response::Saw(Some(seen))),
             Ok(None) => Outcome::Unknown("an object without its label".into()),
-            Err(status) if status.code() == Code::NotFound => Outcome::Answered(Response::Saw(None)),
+            Err(status) if status.code() == Code::NotFound => {
+                Outcome::Answered(Response::Saw(None))
+            }
             Err(status) => failed(&status, false),
         }
     }

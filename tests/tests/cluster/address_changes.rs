@@ -73,7 +73,12 @@ fn losing_an_explicit_advertise_address_is_reported() -> Result<()> {
     let addr = ["172.30.99.1", "172.30.99.2"];
     cluster.cli("h1", "init --advertise-addr eth0")?;
     let token = cluster.cli("h1", "join-token -q worker")?;
-    let join = format!("join --token {} --advertise-addr {} {}", token.trim(), addr[1], addr[0]);
+    let join = format!(
+        "join --token {} --advertise-addr {} {}",
+        token.trim(),
+        addr[1],
+        addr[0]
+    );
     cluster.cli("h2", &join)?;
     cluster.wait_ready(WAIT_TIMEOUT)?;
     let mut cluster = cluster;
@@ -102,10 +107,15 @@ fn followers_change_their_addresses_one_by_one() -> Result<()> {
         readdress(&cluster, host, addr)?;
         let format = "{{.ManagerStatus.Addr}} {{.ManagerStatus.Reachability}}";
         let wanted = format!("{addr}:2377 reachable");
-        wait_until(WAIT_TIMEOUT, &format!("{host} is a manager at {addr}"), || {
-            let known = cluster.cli(other, &format!("node inspect --format '{format}' {host}"))?;
-            Ok((known.trim() == wanted).then_some(()))
-        })?;
+        wait_until(
+            WAIT_TIMEOUT,
+            &format!("{host} is a manager at {addr}"),
+            || {
+                let known =
+                    cluster.cli(other, &format!("node inspect --format '{format}' {host}"))?;
+                Ok((known.trim() == wanted).then_some(()))
+            },
+        )?;
         wait_until(WAIT_TIMEOUT, "it answers", || {
             Ok(cluster.cli(host, "node ls").ok())
         })?;
@@ -120,13 +130,17 @@ fn worker_rejoins_its_only_manager_at_a_new_address() -> Result<()> {
     cluster.cli("h1", "network create --driver overlay net")?;
     cluster.client("h1", "b", "h2", "net")?;
     readdress(&cluster, "h1", "172.30.99.31")?;
-    wait_until(WAIT_TIMEOUT, "the worker reports that it has no manager", || {
-        let info = cluster.cli("h2", "info")?;
-        Ok(
-            (info.contains("not connected to any manager") && info.contains("swarm join"))
-                .then_some(()),
-        )
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the worker reports that it has no manager",
+        || {
+            let info = cluster.cli("h2", "info")?;
+            Ok(
+                (info.contains("not connected to any manager") && info.contains("swarm join"))
+                    .then_some(()),
+            )
+        },
+    )?;
     let token = wait_until(WAIT_TIMEOUT, "the manager serves again", || {
         Ok(cluster.cli("h1", "join-token -q worker").ok())
     })?;
@@ -153,12 +167,8 @@ fn join_error_names_the_firewalled_port() -> Result<()> {
                  && nft add rule inet closed in tcp dport 2377 drop";
     let open = "nft delete table inet closed";
     cluster.host_sh("h1", close)?;
-    let join = |token: &str| {
-        cluster.try_cli(
-            "h2",
-            &format!("join --token {} 172.30.99.1", token.trim()),
-        )
-    };
+    let join =
+        |token: &str| cluster.try_cli("h2", &format!("join --token {} 172.30.99.1", token.trim()));
     let (code, output) = join(&worker)?;
     ensure!(
         code == Some(1)

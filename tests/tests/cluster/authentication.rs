@@ -61,10 +61,7 @@ fn invalid_join_tokens_are_rejected() -> Result<()> {
     let token = cluster.cli("h1", "join-token -q worker")?;
     let token = token.trim();
     let join = |token: &str| -> Result<String> {
-        let output = cluster.cli_output(
-            "h2",
-            &format!("join --token {token} 172.30.99.1:2377"),
-        )?;
+        let output = cluster.cli_output("h2", &format!("join --token {token} 172.30.99.1:2377"))?;
         ensure!(
             output.status.code() == Some(1),
             "a join with {token} exits with {}",
@@ -97,7 +94,10 @@ fn invalid_join_tokens_are_rejected() -> Result<()> {
     // A half-open connection blocks no other client, and times out.
     let mut silent = cluster.half_open("h2", "172.30.99.1", "")?;
     let fresh = cluster.cli("h1", "join-token -q worker")?;
-    cluster.cli("h2", &format!("join --token {} 172.30.99.1:2377", fresh.trim()))?;
+    cluster.cli(
+        "h2",
+        &format!("join --token {} 172.30.99.1:2377", fresh.trim()),
+    )?;
     wait_until(WAIT_TIMEOUT, "the silent connection is ended", || {
         Ok(silent.try_wait()?.map(drop))
     })?;

@@ -10,10 +10,7 @@ fn shipped_binaries_have_no_bug_injection() -> Result<()> {
         ("swarm", "swarm.v1.Control"),
     ] {
         ensure!(program_has(name, own)?, "{name} cannot be searched");
-        ensure!(
-            !program_has(name, MARK)?,
-            "{name} contains bug injection"
-        );
+        ensure!(!program_has(name, MARK)?, "{name} contains bug injection");
     }
     Ok(())
 }

@@ -51,7 +51,8 @@ fn docker(version: &str) -> Result<String> {
     let found = places.into_iter().chain([cached]).find(|place| {
         let printed = std::process::Command::new(place).arg("--version").output();
         printed.is_ok_and(|printed| {
-            String::from_utf8_lossy(&printed.stdout).starts_with(&format!("Docker version {version}."))
+            String::from_utf8_lossy(&printed.stdout)
+                .starts_with(&format!("Docker version {version}."))
         })
     });
     found.with_context(|| format!("no docker {version} is installed; tests/run installs it"))

@@ -63,10 +63,7 @@ fn clock_jumps_of_hours_delay_nothing_and_stop_no_task() -> Result<()> {
     cluster.host_sh("h4", &kill)?;
     wait_until(WAIT_TIMEOUT, "the next one waits for the delay", || {
         let tasks = cluster.tasks("h1", "box")?;
-        let listed = cluster.cli(
-            "h1",
-            "service ps box --filter desired-state=ready -q",
-        )?;
+        let listed = cluster.cli("h1", "service ps box --filter desired-state=ready -q")?;
         Ok((tasks.len() == 3 && listed.lines().count() == 1).then_some(()))
     })?;
     cluster.heal()?;
@@ -97,13 +94,17 @@ fn clock_past_certificate_expiry_is_reported_and_recovered_from() -> Result<()> 
     cluster.skew("h2", "+2400h".parse()?)?;
     cluster.kill("h2")?;
     cluster.start("h2")?;
-    wait_until(WAIT_TIMEOUT, "h2 logs that certificates have expired", || {
-        let log = cluster.log("h2")?;
-        Ok(
-            (log.contains("certificate expired") && log.contains("certificate not renewed"))
-                .then_some(()),
-        )
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "h2 logs that certificates have expired",
+        || {
+            let log = cluster.log("h2")?;
+            Ok(
+                (log.contains("certificate expired") && log.contains("certificate not renewed"))
+                    .then_some(()),
+            )
+        },
+    )?;
     wait_until(WAIT_TIMEOUT, "h2 is Down", || {
         Ok((cluster.status_of("h1", "h2")? == "Down").then_some(()))
     })?;
@@ -116,16 +117,17 @@ fn clock_past_certificate_expiry_is_reported_and_recovered_from() -> Result<()> 
     cluster.skew("h1", "+2400h".parse()?)?;
     cluster.kill("h1")?;
     cluster.start("h1")?;
-    wait_until(WAIT_TIMEOUT, "h1 logs that certificates have expired", || {
-        Ok(cluster
-            .log("h1")?
-            .contains("certificate expired")
-            .then_some(()))
-    })?;
-    cluster.cli(
-        "h1",
-        "network create --driver overlay meanwhile",
+    wait_until(
+        WAIT_TIMEOUT,
+        "h1 logs that certificates have expired",
+        || {
+            Ok(cluster
+                .log("h1")?
+                .contains("certificate expired")
+                .then_some(()))
+        },
     )?;
+    cluster.cli("h1", "network create --driver overlay meanwhile")?;
     cluster.heal()?;
     all_ready(&cluster, "h1")?;
     cluster.wait_running("h1", "box", 1)?;

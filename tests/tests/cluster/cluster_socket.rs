@@ -105,7 +105,7 @@ fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
         let output = docker(&cluster, "h2", line)?;
         ensure!(output.contains(expected), "{line}: {output}");
     }
-    let copy = "cp web:/etc/hostname /tmp/it && cat /tmp/it && rm /tmp/it";
+    let copy = "cp web:/etc/hostname /etc/swarm/it && cat /etc/swarm/it && rm /etc/swarm/it";
     let hostname = docker(&cluster, "h2", "exec web hostname")?;
     ensure!(docker(&cluster, "h2", copy)? == hostname);
     let sent = "exec -i web cat < /etc/passwd";
@@ -136,11 +136,15 @@ fn unreachable_node_keeps_its_containers() -> Result<()> {
     let id = id.lines().last().unwrap_or_default();
     cluster.kill("h2")?;
     let status = "ps --no-trunc --format '{{.ID}} {{.Names}} {{.Status}}'";
-    wait_until(WAIT_TIMEOUT, "the container is shown as unreachable", || {
-        let listed = docker(&cluster, "h1", status)?;
-        let silent = format!("{id} web Host Down (h2 is unreachable)");
-        Ok((listed.trim() == silent).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the container is shown as unreachable",
+        || {
+            let listed = docker(&cluster, "h1", status)?;
+            let silent = format!("{id} web Host Down (h2 is unreachable)");
+            Ok((listed.trim() == silent).then_some(()))
+        },
+    )?;
     let refused = docker(&cluster, "h1", "exec web true; echo $?")?;
     ensure!(refused.contains("h2"), "{refused}");
     let taken = docker(

@@ -15,13 +15,13 @@ fn an_update_replaces_every_task_and_keeps_the_slots() -> Result<()> {
         "h1",
         "web",
         3,
-        &format!("--replicas 3 --env COLOR=red --stop-grace-period 1s --update-parallelism 2 \
-         --update-monitor 500ms {} sleep 1000000", busybox()),
+        &format!(
+            "--replicas 3 --env COLOR=red --stop-grace-period 1s --update-parallelism 2 \
+         --update-monitor 500ms {} sleep 1000000",
+            busybox()
+        ),
     )?;
-    let output = cluster.cli(
-        "h1",
-        "service update --env-add COLOR=blue web",
-    )?;
+    let output = cluster.cli("h1", "service update --env-add COLOR=blue web")?;
     ensure!(output.contains("converged"), "{output}");
     let after = cluster.wait_running("h1", "web", 3)?;
     ensure!(
@@ -42,10 +42,7 @@ fn an_update_replaces_every_task_and_keeps_the_slots() -> Result<()> {
         ensure!(color.trim() == "blue", "{} has {color}", task.name);
     }
     // A service label replaces no task.
-    cluster.cli(
-        "h1",
-        "service update --detach --label-add a=b web",
-    )?;
+    cluster.cli("h1", "service update --detach --label-add a=b web")?;
     ensure!(cluster.wait_running("h1", "web", 3)? == after);
     Ok(())
 }
@@ -55,12 +52,19 @@ fn container_that_exits_at_once_is_restarted_with_backoff() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.cli(
         "h1",
-        &format!("service create --detach --name ends --restart-delay 100ms {} sh -c 'exit 3'", busybox()),
+        &format!(
+            "service create --detach --name ends --restart-delay 100ms {} sh -c 'exit 3'",
+            busybox()
+        ),
     )?;
-    wait_until(WAIT_TIMEOUT, "the task was restarted and reports its exit code", || {
-        let text = cluster.cli("h1", "service ps --no-trunc ends")?;
-        Ok((text.matches("non-zero exit (3)").count() >= 3).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the task was restarted and reports its exit code",
+        || {
+            let text = cluster.cli("h1", "service ps --no-trunc ends")?;
+            Ok((text.matches("non-zero exit (3)").count() >= 3).then_some(()))
+        },
+    )?;
     // History is bounded.
     wait_until(WAIT_TIMEOUT, "old tasks are pruned", || {
         let text = cluster.cli("h1", "service ps -q ends")?;
@@ -69,7 +73,10 @@ fn container_that_exits_at_once_is_restarted_with_backoff() -> Result<()> {
     // The restart condition "none" never restarts.
     cluster.cli(
         "h1",
-        &format!("service create --detach --name once --restart-condition none {} true", busybox()),
+        &format!(
+            "service create --detach --name once --restart-condition none {} true",
+            busybox()
+        ),
     )?;
     wait_until(WAIT_TIMEOUT, "it is complete", || {
         Ok(cluster
@@ -77,13 +84,7 @@ fn container_that_exits_at_once_is_restarted_with_backoff() -> Result<()> {
             .contains("Complete")
             .then_some(()))
     })?;
-    ensure!(
-        cluster
-            .cli("h1", "service ps -q once")?
-            .lines()
-            .count()
-            == 1
-    );
+    ensure!(cluster.cli("h1", "service ps -q once")?.lines().count() == 1);
     Ok(())
 }
 
@@ -94,7 +95,10 @@ fn a_container_that_ignores_its_stop_signal_is_killed_after_the_grace_period() -
         "h1",
         "stubborn",
         1,
-        &format!("--stop-grace-period 1s {} sh -c \"trap '' TERM; while :; do sleep 1; done\"", busybox()),
+        &format!(
+            "--stop-grace-period 1s {} sh -c \"trap '' TERM; while :; do sleep 1; done\"",
+            busybox()
+        ),
     )?;
     let start = Instant::now();
     cluster.cli("h1", "service rm stubborn")?;
@@ -139,9 +143,12 @@ fn limits_environment_user_and_read_only_root_are_applied() -> Result<()> {
         "h1",
         "box",
         1,
-        &format!("--limit-memory 64M --limit-cpu 0.5 --user nobody --workdir /tmp --hostname boxed \
+        &format!(
+            "--limit-memory 64M --limit-cpu 0.5 --user nobody --workdir /tmp --hostname boxed \
          --read-only --mount type=tmpfs,target=/scratch --env 'A=b c' --cap-drop ALL \
-         --init {} sleep 1000000", busybox()),
+         --init {} sleep 1000000",
+            busybox()
+        ),
     )?;
     ensure!(
         cluster.sh("h1", "box.1", "id -u; pwd; hostname; echo $A")? == "65534\n/tmp\nboxed\nb c\n"
@@ -161,8 +168,11 @@ fn limits_environment_user_and_read_only_root_are_applied() -> Result<()> {
     // A task that exceeds its memory limit is killed, and reports it.
     cluster.cli(
         "h1",
-        &format!("service create --detach --name greedy --restart-condition none \
-         --limit-memory 16M {} sh -c 'tail /dev/zero'", busybox()),
+        &format!(
+            "service create --detach --name greedy --restart-condition none \
+         --limit-memory 16M {} sh -c 'tail /dev/zero'",
+            busybox()
+        ),
     )?;
     wait_until(WAIT_TIMEOUT, "the greedy task was killed", || {
         Ok(cluster
@@ -185,9 +195,12 @@ fn host_port_is_reachable_and_allocated_once_per_node() -> Result<()> {
         "h1",
         "web",
         2,
-        &format!("--replicas 2 --publish mode=host,published=8080,target=80 \
+        &format!(
+            "--replicas 2 --publish mode=host,published=8080,target=80 \
          --publish mode=host,published=127.0.0.1:8081,target=80 \
-         --health-cmd 'wget -qO- http://127.0.0.1' --health-interval 100ms {}", nginx()),
+         --health-cmd 'wget -qO- http://127.0.0.1' --health-interval 100ms {}",
+            nginx()
+        ),
     )?;
     for addr in ["172.30.99.1", "172.30.99.2"] {
         for host in ["h1", "h2"] {
@@ -204,12 +217,16 @@ fn host_port_is_reachable_and_allocated_once_per_node() -> Result<()> {
     ensure!(outside.trim() == "refused", "{outside}");
     // A third task finds no node with the port free, and reports it.
     cluster.cli("h1", "service scale --detach web=3")?;
-    wait_until(WAIT_TIMEOUT, "the third task reports why it is pending", || {
-        let text = cluster.cli("h1", "service ps --no-trunc web")?;
-        Ok(text
-            .contains("no suitable node (host port 8080 in use on 2 nodes)")
-            .then_some(()))
-    })
+    wait_until(
+        WAIT_TIMEOUT,
+        "the third task reports why it is pending",
+        || {
+            let text = cluster.cli("h1", "service ps --no-trunc web")?;
+            Ok(text
+                .contains("no suitable node (host port 8080 in use on 2 nodes)")
+                .then_some(()))
+        },
+    )
     .with_context(|| {
         cluster
             .cli("h1", "service ps --no-trunc web")

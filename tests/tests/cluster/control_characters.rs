@@ -40,10 +40,15 @@ fn control_characters_are_escaped_in_tables_and_messages_but_not_in_streams_or_j
     );
     let errors = output(&cluster, &setup)?;
     ensure!(errors.is_empty(), "{errors}");
-    wait_until(WAIT_TIMEOUT, "the task has failed and the others wrote", || {
-        let script = "swarm service ps --no-trunc bad; swarm service logs talker; swarm logs box";
-        Ok((output(&cluster, script)?.matches("FORGED").count() == 3).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the task has failed and the others wrote",
+        || {
+            let script =
+                "swarm service ps --no-trunc bad; swarm service logs talker; swarm logs box";
+            Ok((output(&cluster, script)?.matches("FORGED").count() == 3).then_some(()))
+        },
+    )?;
 
     let mut wrong = Vec::new();
     for script in [

@@ -9,10 +9,7 @@ use crate::support::Commands as _;
 fn cp_follows_no_link_below_its_destination() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     let dir = tempfile::tempdir()?;
-    cluster.cli(
-        "h1",
-        &format!("run -d --name box {} sleep 1000", busybox()),
-    )?;
+    cluster.cli("h1", &format!("run -d --name box {} sleep 1000", busybox()))?;
     let cases = [
         (
             r#"mkdir host out; echo mine >host/marker; swarm exec box sh -c "mkdir /logs; ln -s $PWD/host /logs/x; ln -s $PWD/host /top"

@@ -134,8 +134,7 @@ fn manager_reads_the_data_of_every_earlier_version() -> Result<()> {
             cluster.cli("h1", "secret inspect stored")?;
         }
         if level >= 5 {
-            let runs =
-                cluster.cli("h1", "service runs --format {{.State}} job")?;
+            let runs = cluster.cli("h1", "service runs --format {{.State}} job")?;
             ensure!(runs == "complete\n", "{runs}");
             cluster.cli("h1", "stack undo shop")?;
             let env = "{{.Spec.TaskTemplate.ContainerSpec.Env}}";
@@ -163,8 +162,7 @@ fn write() -> Result<()> {
     let mut cluster = Cluster::unformed(1)?;
     cluster.swarm("h1", &INIT)?;
     cluster.set_snapshot_intervals("h1", [40])?;
-    let create =
-        |name: &str| cluster.cli("h1", &format!("network create --driver overlay {name}"));
+    let create = |name: &str| cluster.cli("h1", &format!("network create --driver overlay {name}"));
     create("net")?;
     cluster.create_service(
         "h1",
@@ -176,11 +174,11 @@ fn write() -> Result<()> {
     let publish = ["--publish-add", "8081:80", "web"];
     cluster.swarm("h1", &[update.as_slice(), &publish].concat())?;
     cluster.host_sh("h1", "echo kept | swarm secret create stored -")?;
-    cluster.cli(
-        "h1",
-        "service update --secret-add stored web",
-    )?;
-    let job = format!("service create -q --name job --mode replicated-job --detach=false {} true", nginx());
+    cluster.cli("h1", "service update --secret-add stored web")?;
+    let job = format!(
+        "service create -q --name job --mode replicated-job --detach=false {} true",
+        nginx()
+    );
     cluster.cli("h1", &job)?;
     for value in [1, 2] {
         let file = format!(

@@ -81,12 +81,7 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     ensure!(text.contains("each task reserves 900GiB"), "{text}");
     ensure!(text.contains("To do: add a node"), "{text}");
     // No node with the label.
-    create(
-        "picky",
-        "--constraint node.labels.zone==mars",
-        &nginx,
-        "",
-    )?;
+    create("picky", "--constraint node.labels.zone==mars", &nginx, "")?;
     let text = explained(
         &cluster,
         "h2",
@@ -127,12 +122,7 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     // A network without free addresses.
     let subnet = "network create --driver overlay --subnet 10.77.0.0/29 tiny";
     cluster.cli("h1", subnet)?;
-    create(
-        "many",
-        "--network tiny --replicas 12",
-        &nginx,
-        "",
-    )?;
+    create("many", "--network tiny --replicas 12", &nginx, "")?;
     explained(
         &cluster,
         "h1",
@@ -142,22 +132,12 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
     let text = explained(&cluster, "h1", &["network", "tiny"], "has no address left")?;
     ensure!(text.contains("waiting for an address"), "{text}");
     // A program that keeps crashing.
-    create(
-        "crash",
-        "",
-        &busybox,
-        "sh -c 'echo no database; exit 3'",
-    )?;
+    create("crash", "", &busybox, "sh -c 'echo no database; exit 3'")?;
     let text = explained(&cluster, "h1", &["service", "crash"], "exit code 3")?;
     ensure!(text.contains("| no database"), "{text}");
     // A program that exits although it should keep running.
     create("brief", "", &busybox, "true")?;
-    let text = explained(
-        &cluster,
-        "h1",
-        &["brief"],
-        "exited with code 0",
-    )?;
+    let text = explained(&cluster, "h1", &["brief"], "exited with code 0")?;
     ensure!(text.contains("--mode replicated-job"), "{text}");
     // An update to a missing image. The old tasks keep running.
     create("kept", "--replicas 2", &nginx, "")?;
@@ -207,7 +187,10 @@ fn why_and_the_dashboard_explain_ten_failures() -> Result<()> {
 fn whatif_predicts_changes_and_the_journal_records_them() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     let image = nginx();
-    cluster.cli("h1", &format!("service create --quiet --name web --replicas 3 {image}"))?;
+    cluster.cli(
+        "h1",
+        &format!("service create --quiet --name web --replicas 3 {image}"),
+    )?;
     cluster.wait_running("h1", "web", 3)?;
     let page = cluster.cli("h1", "status")?;
     ensure!(
@@ -225,10 +208,7 @@ fn whatif_predicts_changes_and_the_journal_records_them() -> Result<()> {
     let report = cluster.cli("h1", "whatif --down h2,h3")?;
     ensure!(report.contains("1 of 3 managers would be left"), "{report}");
     let report = cluster.cli("h1", "whatif --scale web=5")?;
-    ensure!(
-        report.contains("5 would be running (3 now)"),
-        "{report}"
-    );
+    ensure!(report.contains("5 would be running (3 now)"), "{report}");
     let tasks = cluster.tasks("h1", "web")?;
     ensure!(tasks.len() == 3, "whatif changed the tasks: {tasks:?}");
 
@@ -242,17 +222,16 @@ fn whatif_predicts_changes_and_the_journal_records_them() -> Result<()> {
     cluster.start("h2")?;
     for host in ["h1", "h2"] {
         let past = wait_until(WAIT_TIMEOUT, "the journal has it", || {
-            let past = cluster.cli(
-                host,
-                "events --since 10m --filter service=web",
-            )?;
+            let past = cluster.cli(host, "events --since 10m --filter service=web")?;
             Ok(past.contains("replicas 3 → 4").then_some(past))
         })?;
         ensure!(past.contains("task web.4 running on"), "{past}");
         let changed = cluster.cli(host, &format!("diff --from {before}"))?;
         ensure!(changed.contains("Replicas 3 → 4"), "{changed}");
         ensure!(changed.contains("Availability active → drain"), "{changed}");
-        let then = format!("show --at {before} --format {{{{.Spec.Mode.Replicated.Replicas}}}} service web");
+        let then = format!(
+            "show --at {before} --format {{{{.Spec.Mode.Replicated.Replicas}}}} service web"
+        );
         ensure!(cluster.cli(host, &then)?.trim() == "3");
     }
     Ok(())

@@ -28,19 +28,15 @@ fn manager_exits_on_a_full_disk_and_restarts_once_there_is_space() -> Result<()>
         "dd if=/dev/zero of=/var/lib/swarm/fill bs=4k 2>/dev/null",
     );
     let mut written = 0;
-    wait_until(
-        WAIT_TIMEOUT,
-        "the manager exits on the full disk",
-        || {
-            let name = format!("n{written}");
-            cluster.cli(other, &format!("network create --driver overlay {name}"))?;
-            // Networks alone would take a minute to fill the log's last block.
-            let fill = "head -c 50000 /dev/urandom | base64 -w0 | swarm config create";
-            cluster.host_sh(other, &format!("{fill} {name} -"))?;
-            written += 1;
-            Ok(cluster.swarmd(full).is_err().then_some(()))
-        },
-    )?;
+    wait_until(WAIT_TIMEOUT, "the manager exits on the full disk", || {
+        let name = format!("n{written}");
+        cluster.cli(other, &format!("network create --driver overlay {name}"))?;
+        // Networks alone would take a minute to fill the log's last block.
+        let fill = "head -c 50000 /dev/urandom | base64 -w0 | swarm config create";
+        cluster.host_sh(other, &format!("{fill} {name} -"))?;
+        written += 1;
+        Ok(cluster.swarmd(full).is_err().then_some(()))
+    })?;
     let log = cluster.log(full)?;
     let last = log.lines().last().unwrap_or_default();
     ensure!(
@@ -48,10 +44,7 @@ fn manager_exits_on_a_full_disk_and_restarts_once_there_is_space() -> Result<()>
         "the last log line lacks the cause: {last}"
     );
     // The other managers continue. This one fails to start, with the cause, until there is space.
-    cluster.cli(
-        other,
-        "network create --driver overlay without",
-    )?;
+    cluster.cli(other, "network create --driver overlay without")?;
     let error = cluster
         .start(full)
         .err()

@@ -28,10 +28,7 @@ fn a_manager_syncs_each_batch_and_leaves_no_blob_unsynced() -> Result<()> {
     std::io::BufRead::read_line(&mut stderr, &mut line)?;
     let writes = 20;
     for number in 0..writes {
-        cluster.cli(
-            "h1",
-            &format!("network create --driver overlay n{number}"),
-        )?;
+        cluster.cli("h1", &format!("network create --driver overlay n{number}"))?;
     }
     // An object of some 900 KiB.
     let label = format!("big={}", "x".repeat(100_000));
@@ -80,10 +77,7 @@ fn a_manager_syncs_each_batch_and_leaves_no_blob_unsynced() -> Result<()> {
 fn state_survives_killing_every_manager() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     for number in 0..10 {
-        cluster.cli(
-            "h1",
-            &format!("network create --driver overlay n{number}"),
-        )?;
+        cluster.cli("h1", &format!("network create --driver overlay n{number}"))?;
     }
     for host in ["h1", "h2", "h3"] {
         cluster.kill(host)?;

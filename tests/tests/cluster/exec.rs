@@ -19,10 +19,7 @@ use crate::support::Commands as _;
 fn exec_passes_input_output_and_exit_status() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.create_service("h1", "box", 1, &format!("{} sleep 1000000", busybox()))?;
-    let output = cluster.cli_output(
-        "h1",
-        "exec box.1 sh -c 'echo out; echo err >&2; exit 5'",
-    )?;
+    let output = cluster.cli_output("h1", "exec box.1 sh -c 'echo out; echo err >&2; exit 5'")?;
     ensure!(output.status.code() == Some(5), "{}", output.status);
     ensure!(
         output.stdout == b"out\n" && output.stderr == b"err\n",
@@ -45,8 +42,8 @@ fn exec_passes_input_output_and_exit_status() -> Result<()> {
 const EXECS: &[(&str, i32, &str)] = &[
     // Much input, and more output than input.
     (
-        "head -c 20000000 /dev/urandom > /tmp/dump; sha256sum < /tmp/dump > /tmp/sum; \
-         swarm exec -i box.1 sha256sum < /tmp/dump | cmp - /tmp/sum && echo same",
+        "head -c 20000000 /dev/urandom > /etc/swarm/dump; sha256sum < /etc/swarm/dump > /etc/swarm/sum; \
+         swarm exec -i box.1 sha256sum < /etc/swarm/dump | cmp - /etc/swarm/sum && echo same",
         0,
         "same",
     ),
@@ -56,7 +53,7 @@ const EXECS: &[(&str, i32, &str)] = &[
         "187501",
     ),
     (
-        "swarm exec -i box.1 cat < /tmp/dump | sha256sum | cmp - /tmp/sum && echo same",
+        "swarm exec -i box.1 cat < /etc/swarm/dump | sha256sum | cmp - /etc/swarm/sum && echo same",
         0,
         "same",
     ),
@@ -148,7 +145,12 @@ const EXECS: &[(&str, i32, &str)] = &[
 #[test]
 fn exec_streams_all_data_and_leaves_no_process_behind() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.create_service("h1", "box", 1, &format!("--init {} sleep 1000000", busybox()))?;
+    cluster.create_service(
+        "h1",
+        "box",
+        1,
+        &format!("--init {} sleep 1000000", busybox()),
+    )?;
     let by_container_id = "id=$(swarm ps -q) && swarm logs $id && swarm exec $id echo reached";
     ensure!(cluster.host_sh("h1", by_container_id)? == "reached\n");
     // A pager stalls for longer than the idle timeout of other connections.
@@ -229,7 +231,15 @@ impl Terminal {
             }
         });
         let text = String::new();
-        Ok((Self { master, chunks, text }, slave, child))
+        Ok((
+            Self {
+                master,
+                chunks,
+                text,
+            },
+            slave,
+            child,
+        ))
     }
 
     fn press(&mut self, keys: &str) -> Result<()> {
@@ -332,7 +342,11 @@ fn exec_ends_when_its_shim_is_killed() -> Result<()> {
     cluster.host_sh("h1", &shim)?;
     let ended = exec.wait_with_output()?;
     let output = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.code() == Some(255), "{}: {output}", ended.status);
+    ensure!(
+        ended.status.code() == Some(255),
+        "{}: {output}",
+        ended.status
+    );
     ensure!(
         output == "exec failed: the exec shim exited unexpectedly\n",
         "{output}"

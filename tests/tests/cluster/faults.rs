@@ -14,8 +14,11 @@ fn scaling_updating_and_draining_fail_no_request() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
     cluster.cli("h1", "network create --driver overlay net")?;
     // Only healthy tasks get requests.
-    let args = format!("--network net --replicas 4 --constraint node.hostname!=h3 \
-         --health-cmd 'wget -qO /dev/null http://127.0.0.1/' --health-interval 100ms {}", nginx());
+    let args = format!(
+        "--network net --replicas 4 --constraint node.hostname!=h3 \
+         --health-cmd 'wget -qO /dev/null http://127.0.0.1/' --health-interval 100ms {}",
+        nginx()
+    );
     cluster.create_service("h1", "web", 4, &args)?;
     cluster.client("h1", "client", "h3", "net")?;
     let fetcher = Fetcher::start(&cluster, "h3", "client.1", "http://web")?;
@@ -52,7 +55,10 @@ fn killing_every_swarmd_in_turn_fails_no_request() -> Result<()> {
         "h1",
         "web",
         2,
-        &format!("--network net --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
+        &format!(
+            "--network net --replicas 2 --constraint node.hostname!=h3 {}",
+            nginx()
+        ),
     )?;
     cluster.client("h1", "client", "h3", "net")?;
     let before = cluster.wait_running("h1", "web", 2)?;
@@ -126,7 +132,10 @@ fn tasks_of_an_unreachable_node_are_rescheduled_and_stop_when_it_returns() -> Re
         "h1",
         "web",
         2,
-        &format!("--network net --replicas 2 --constraint node.hostname!=h1 {}", nginx()),
+        &format!(
+            "--network net --replicas 2 --constraint node.hostname!=h1 {}",
+            nginx()
+        ),
     )?;
     let silent = Instant::now();
     cluster.pause("h2")?;
@@ -220,10 +229,7 @@ fn partitioned_minority_serves_nothing_and_catches_up() -> Result<()> {
     // The majority keeps working.
     wait_until(WAIT_TIMEOUT, "the majority writes", || {
         Ok(cluster
-            .cli(
-                others[0],
-                "network create --driver overlay after-cut",
-            )
+            .cli(others[0], "network create --driver overlay after-cut")
             .is_ok()
             .then_some(()))
     })?;
@@ -314,10 +320,14 @@ fn agents_whose_managers_are_lost_keep_their_tasks() -> Result<()> {
     wait_until(WAIT_TIMEOUT, "the manager that is cut off is Down", || {
         Ok((status(&cut)? == "Down").then_some(()))
     })?;
-    wait_until(WAIT_TIMEOUT, "h4 has a session with another manager", || {
-        let now = session_manager(&cluster, "h4", &others)?;
-        Ok(now.is_some().then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "h4 has a session with another manager",
+        || {
+            let now = session_manager(&cluster, "h4", &others)?;
+            Ok(now.is_some().then_some(()))
+        },
+    )?;
     ensure!(status("h4")? == "Ready", "h4 is not Ready");
     ensure!(
         ids(&cluster, others[0])? == before,

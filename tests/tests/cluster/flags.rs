@@ -12,7 +12,10 @@ use crate::support::{Commands as _, quote};
 
 /// Creates a service with `--detach`. `args` is split like a command line.
 fn create(cluster: &Cluster, name: &str, args: &str) -> Result<String> {
-    cluster.cli("h1", &format!("service create --detach --name {name} {args}"))
+    cluster.cli(
+        "h1",
+        &format!("service create --detach --name {name} {args}"),
+    )
 }
 
 /// Waits until the file that a service's containers write has `count` lines, and returns them.
@@ -42,7 +45,8 @@ fn service_flags_take_effect_in_the_container() -> Result<()> {
                   grep -E ' /(scratch|in|ro) ' /proc/mounts; ulimit -n; cat /etc/hosts /etc/resolv.conf; echo end; } 2>&1; \
                   trap 'echo told >/in/told; exit 0' USR1; while :; do sleep 0.05; done";
     let image = busybox();
-    let args = format!("--env 'A=b c' --env B=1 --label com.example.service=s1 \
+    let args = format!(
+        "--env 'A=b c' --env B=1 --label com.example.service=s1 \
          --container-label com.example.container=c1 --hostname boxed --user 65534:4711 \
          --group 4712 --workdir /made/for/me --entrypoint /bin/sh \
          --mount type=bind,source=/run/swarm/in,target=/in \
@@ -51,7 +55,9 @@ fn service_flags_take_effect_in_the_container() -> Result<()> {
          --limit-cpu 0.25 --limit-memory 48M --limit-pids 40 --reserve-cpu 0.1 \
          --reserve-memory 16M --stop-signal USR1 --stop-grace-period 50s \
          --cap-add SYS_TIME --cap-drop NET_RAW --read-only --init \
-         --host elsewhere:192.0.2.7 --dns-search example.test {image} -c {} zero one", quote(script));
+         --host elsewhere:192.0.2.7 --dns-search example.test {image} -c {} zero one",
+        quote(script)
+    );
     let task = cluster.create_service("h1", "all", 1, &args)?.remove(0);
     let output = wait_until(WAIT_TIMEOUT, "the program has printed everything", || {
         let output = cluster.cli("h1", "logs all.1")?;
@@ -85,7 +91,10 @@ fn service_flags_take_effect_in_the_container() -> Result<()> {
         !output.contains("writable") && !output.contains("pid 1\n"),
         "{output}"
     );
-    ensure!(output.matches("Read-only file system").count() == 2, "{output}");
+    ensure!(
+        output.matches("Read-only file system").count() == 2,
+        "{output}"
+    );
     ensure!(cluster.host_sh("h1", "cat /run/swarm/in/self")? == "x\n");
     // The limits in the kernel, for cgroup v1 or v2.
     let limits = cluster.sh(
@@ -186,7 +195,8 @@ fn placement_follows_constraints_preferences_and_reservations() -> Result<()> {
         nodes.sort_unstable();
         Ok(nodes)
     };
-    let place = |name: &str, flags: &str| create(&cluster, name, &format!("{flags} {image} sleep 1000000"));
+    let place =
+        |name: &str, flags: &str| create(&cluster, name, &format!("{flags} {image} sleep 1000000"));
     // Waits until `running` tasks run and the others are pending for `reason`.
     let waits = |name: &str, running: usize, reason: &str| -> Result<()> {
         wait_until(WAIT_TIMEOUT, &format!("{name} says {reason}"), || {
@@ -218,10 +228,7 @@ fn placement_follows_constraints_preferences_and_reservations() -> Result<()> {
         "--replicas 2 --constraint node.labels.zone==a --constraint node.hostname!=h1",
     )?;
     ensure!(nodes("here", 2)? == ["h2", "h2"]);
-    place(
-        "global",
-        "--mode global --constraint node.labels.zone==a",
-    )?;
+    place("global", "--mode global --constraint node.labels.zone==a")?;
     ensure!(nodes("global", 2)? == ["h1", "h2"]);
     // Reserve more than half of a node's CPUs, so that one task fits per node on any machine.
     let cpus = std::thread::available_parallelism()?.get();
@@ -329,9 +336,12 @@ fn host_access_follows_flags_and_the_cluster_allow_list() -> Result<()> {
     let image = busybox();
     let script = "ulimit -n; ulimit -Hn; cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/self/oom_score_adj; \
                   df -m /dev/shm | tail -n 1 | awk '{print $2}'; grep NoNewPrivs /proc/self/status; echo said; sleep 1000000";
-    let args = format!("--ulimit nofile=1000:2000 --sysctl net.ipv4.ip_unprivileged_port_start=0 \
+    let args = format!(
+        "--ulimit nofile=1000:2000 --sysctl net.ipv4.ip_unprivileged_port_start=0 \
          --oom-score-adj 300 --shm-size 8m --security-opt no-new-privileges \
-         --log-driver json-file --log-opt max-size=1m --init {image} sh -c {}", quote(script));
+         --log-driver json-file --log-opt max-size=1m --init {image} sh -c {}",
+        quote(script)
+    );
     cluster.create_service("h1", "own", 1, &args)?;
     let seen = wait_until(WAIT_TIMEOUT, "the task has printed its limits", || {
         let log = cluster.cli("h1", "service logs --raw own")?;
@@ -360,17 +370,16 @@ fn host_access_follows_flags_and_the_cluster_allow_list() -> Result<()> {
     ensure!(log.is_empty(), "{log}");
 
     // Options that give root access to the node must be allowed for the cluster.
-    let args = format!("service create --name root --privileged --device /dev/null:/dev/nothing \
-         --init {image} sleep 1000000");
+    let args = format!(
+        "service create --name root --privileged --device /dev/null:/dev/nothing \
+         --init {image} sleep 1000000"
+    );
     let (code, output) = cluster.try_cli("h1", &args)?;
     ensure!(
         code == Some(1) && output.contains("`swarm cluster update --allow privileged`"),
         "{output}"
     );
-    cluster.cli(
-        "h1",
-        "cluster update --allow privileged --allow device",
-    )?;
+    cluster.cli("h1", "cluster update --allow privileged --allow device")?;
     let (code, output) = cluster.try_cli("h1", &args)?;
     ensure!(code == Some(0), "{output}");
     let task = cluster.wait_running("h1", "root", 1)?.remove(0);
@@ -401,22 +410,33 @@ END"#;
     cluster.host_sh("h2", settings)?;
     cluster.stop("h2")?;
     cluster.start("h2")?;
-    let args = format!("--replicas 3 --generic-resource gpu=1 --init {image} sh \
-         -c 'echo has $DOCKER_RESOURCE_GPU; sleep 1000000'");
+    let args = format!(
+        "--replicas 3 --generic-resource gpu=1 --init {image} sh \
+         -c 'echo has $DOCKER_RESOURCE_GPU; sleep 1000000'"
+    );
     create(&cluster, "cards", &args)?;
-    let output = wait_until(WAIT_TIMEOUT, "two tasks have a GPU, and one is pending", || {
-        let log = cluster.cli("h1", "service logs --raw cards")?;
-        let tasks = cluster.cli("h1", "service ps --no-trunc cards")?;
-        let waits = tasks.contains("insufficient gpu on ");
-        Ok((log.lines().count() == 2 && waits).then_some(log))
-    })?;
+    let output = wait_until(
+        WAIT_TIMEOUT,
+        "two tasks have a GPU, and one is pending",
+        || {
+            let log = cluster.cli("h1", "service logs --raw cards")?;
+            let tasks = cluster.cli("h1", "service ps --no-trunc cards")?;
+            let waits = tasks.contains("insufficient gpu on ");
+            Ok((log.lines().count() == 2 && waits).then_some(log))
+        },
+    )?;
     let output: BTreeSet<&str> = output.lines().collect();
-    ensure!(output == BTreeSet::from(["has blue", "has red"]), "{output:?}");
+    ensure!(
+        output == BTreeSet::from(["has blue", "has red"]),
+        "{output:?}"
+    );
 
     // A CDI device brings its device nodes, mounts and environment.
     cluster.cli("h1", "cluster update --allow gpus")?;
-    let args = format!("--gpus example.com/card=red --constraint node.hostname==h2 --init {image} sh \
-         -c 'head -c 4 /dev/red | wc -c; ls /usr/lib/cards; echo $CARD; sleep 1000000'");
+    let args = format!(
+        "--gpus example.com/card=red --constraint node.hostname==h2 --init {image} sh \
+         -c 'head -c 4 /dev/red | wc -c; ls /usr/lib/cards; echo $CARD; sleep 1000000'"
+    );
     cluster.create_service("h1", "named", 1, &args)?;
     wait_until(WAIT_TIMEOUT, "it has the card", || {
         let log = cluster.cli("h1", "service logs --raw named")?;
@@ -424,13 +444,17 @@ END"#;
     })?;
 
     // A volume subpath, and a bind source that is created.
-    let args = format!("--mount source=all,target=/all --constraint node.hostname==h1 --init {image} sh \
-         -c 'mkdir -p /all/part; ln -s / /all/out; sleep 1000000'");
+    let args = format!(
+        "--mount source=all,target=/all --constraint node.hostname==h1 --init {image} sh \
+         -c 'mkdir -p /all/part; ln -s / /all/out; sleep 1000000'"
+    );
     cluster.create_service("h1", "whole", 1, &args)?;
-    let args = format!("--mount source=all,target=/part,volume-subpath=part \
+    let args = format!(
+        "--mount source=all,target=/part,volume-subpath=part \
          --mount type=bind,source=/run/swarm/new/dir,target=/new,bind-create-src \
          --constraint node.hostname==h1 --init {image} sh \
-         -c 'echo here >/part/file; echo made >/new/file; sleep 1000000'");
+         -c 'echo here >/part/file; echo made >/new/file; sleep 1000000'"
+    );
     cluster.create_service("h1", "part", 1, &args)?;
     wait_until(WAIT_TIMEOUT, "both have written", || {
         let script = "cat /run/swarm/new/dir/file 2>/dev/null || true";
@@ -439,8 +463,10 @@ END"#;
     let task = cluster.wait_running("h1", "whole", 1)?.remove(0);
     ensure!(cluster.sh("h1", &task.name, "cat /all/part/file")? == "here\n");
     // A symlink in a subpath resolves within the volume, never on the node.
-    let args = format!("--mount source=all,target=/part,volume-subpath=out/etc \
-         --constraint node.hostname==h1 --restart-condition none {image} true");
+    let args = format!(
+        "--mount source=all,target=/part,volume-subpath=out/etc \
+         --constraint node.hostname==h1 --restart-condition none {image} true"
+    );
     create(&cluster, "escape", &args)?;
     wait_until(WAIT_TIMEOUT, "it is refused", || {
         let tasks = cluster.cli("h1", "service ps --no-trunc escape")?;
@@ -456,9 +482,11 @@ fn mounts_propagate_through_a_shared_bind_mount() -> Result<()> {
                   mount -t tmpfs disks /run/swarm/shared && mount --make-shared /run/swarm/shared
                   mount -t tmpfs own /run/swarm/own && mount --make-private /run/swarm/own";
     cluster.host_sh("h1", script)?;
-    let args = format!("--mount type=bind,source=/run/swarm/shared,target=/disks,bind-propagation=rshared \
+    let args = format!(
+        "--mount type=bind,source=/run/swarm/shared,target=/disks,bind-propagation=rshared \
          --cap-add SYS_ADMIN --init {image} sh \
-         -c 'mkdir /disks/one && mount -t tmpfs one /disks/one && echo inside >/disks/one/file; sleep 1000000'");
+         -c 'mkdir /disks/one && mount -t tmpfs one /disks/one && echo inside >/disks/one/file; sleep 1000000'"
+    );
     cluster.create_service("h1", "disks", 1, &args)?;
     wait_until(WAIT_TIMEOUT, "the node sees the mount", || {
         let script = "cat /run/swarm/shared/one/file 2>/dev/null || true";
@@ -533,13 +561,17 @@ fn health_checks_follow_their_intervals_and_timeout() -> Result<()> {
     cluster.host_sh("h1", "mkdir -m 777 /run/swarm/in")?;
     let image = busybox();
     // Healthy from the fifth check on, which only the start interval reaches in time.
-    let args = format!("--mount type=bind,source=/run/swarm/in,target=/in \
+    let args = format!(
+        "--mount type=bind,source=/run/swarm/in,target=/in \
          --health-cmd 'echo x >>/in/checks; test $(wc -l </in/checks) -ge 5' \
          --health-interval 10m --health-start-interval 100ms --health-start-period 10m \
-         --init {image} sleep 1000000");
+         --init {image} sleep 1000000"
+    );
     cluster.create_service("h1", "slow", 1, &args)?;
-    let args = format!("--health-cmd 'sleep 100' --health-timeout 200ms --health-interval 100ms \
-         --health-retries 2 --restart-condition none --init {image} sleep 1000000");
+    let args = format!(
+        "--health-cmd 'sleep 100' --health-timeout 200ms --health-interval 100ms \
+         --health-retries 2 --restart-condition none --init {image} sleep 1000000"
+    );
     create(&cluster, "stuck", &args)?;
     wait_until(WAIT_TIMEOUT, "a check that hangs has failed", || {
         let tasks = cluster.cli("h1", "service ps --no-trunc stuck")?;
@@ -551,9 +583,11 @@ fn health_checks_follow_their_intervals_and_timeout() -> Result<()> {
 fn templates_and_host_gateway_are_expanded_on_the_node() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
     let image = busybox();
-    let args = format!("--replicas 2 --replicas-max-per-node 1 --env ID={{{{.Task.Slot}}}} \
+    let args = format!(
+        "--replicas 2 --replicas-max-per-node 1 --env ID={{{{.Task.Slot}}}} \
          --hostname {{{{.Node.Hostname}}}}-{{{{.Service.Name}}}} --host here:host-gateway \
-         --stop-grace-period 1s {image} sleep 1000000");
+         --stop-grace-period 1s {image} sleep 1000000"
+    );
     for task in cluster.create_service("h1", "box", 2, &args)? {
         let script = "echo $ID $(hostname); ping -c 1 -W 2 here >/dev/null && echo reached";
         let output = cluster.sh(&task.node, &task.name, script)?;
@@ -568,10 +602,7 @@ fn templates_and_host_gateway_are_expanded_on_the_node() -> Result<()> {
         "{output}"
     );
     // The next argument is the flag's value, even if it looks like a flag.
-    cluster.cli(
-        "h1",
-        "service update --args \"sleep '1000001'\" box",
-    )?;
+    cluster.cli("h1", "service update --args \"sleep '1000001'\" box")?;
     let args = "service update --detach --args \"-x 'a b'\" box";
     cluster.cli("h1", args)?;
     let format = "{{json .Spec.TaskTemplate.ContainerSpec.Args}}";

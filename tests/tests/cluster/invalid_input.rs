@@ -53,10 +53,7 @@ fn bad_input_is_refused_with_one_sentence_and_changes_nothing() -> Result<()> {
             "network create --driver overlay taken",
             "network with name taken already exists",
         ),
-        (
-            "network create --driver nonsense n",
-            "nonsense",
-        ),
+        ("network create --driver nonsense n", "nonsense"),
         ("network rm taken", "is in use by service"),
         ("network rm missing", "network missing not found"),
         (
@@ -88,8 +85,10 @@ fn bad_input_is_refused_with_one_sentence_and_changes_nothing() -> Result<()> {
             "invalid published address",
         ),
         (
-            &format!("service create --detach --name s --publish mode=host,published=99999,target=80 \
-         {image}"),
+            &format!(
+                "service create --detach --name s --publish mode=host,published=99999,target=80 \
+         {image}"
+            ),
             "99999",
         ),
         (
@@ -106,19 +105,13 @@ fn bad_input_is_refused_with_one_sentence_and_changes_nothing() -> Result<()> {
         ),
         ("service scale --detach web=many", "many"),
         ("service rm missing", "service missing not found"),
-        (
-            "service inspect missing",
-            "no such service: missing",
-        ),
+        ("service inspect missing", "no such service: missing"),
         ("node rm h2", "is not down and can't be removed"),
         (
             "node demote h1",
             "attempting to demote the last manager of the swarm",
         ),
-        (
-            "node update --availability sleepy h2",
-            "sleepy",
-        ),
+        ("node update --availability sleepy h2", "sleepy"),
         ("init", "This node is already part of a swarm"),
         ("leave", "Use `--force`"),
         ("exec web.7 true", "web.7"),
@@ -145,24 +138,22 @@ fn bad_input_is_refused_with_one_sentence_and_changes_nothing() -> Result<()> {
     // With `--no-resolve-image`, the node detects the missing image and the task reports it.
     let output = cluster.cli_output(
         "h1",
-        &format!("service create --detach --name absent --restart-condition none \
-         --no-resolve-image {missing}"),
+        &format!(
+            "service create --detach --name absent --restart-condition none \
+         --no-resolve-image {missing}"
+        ),
     )?;
     ensure!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    wait_until(
-        WAIT_TIMEOUT,
-        "the task reports the missing image",
-        || {
-            Ok(cluster
-                .cli("h1", "service ps --no-trunc absent")?
-                .contains("No such image")
-                .then_some(()))
-        },
-    )?;
+    wait_until(WAIT_TIMEOUT, "the task reports the missing image", || {
+        Ok(cluster
+            .cli("h1", "service ps --no-trunc absent")?
+            .contains("No such image")
+            .then_some(()))
+    })?;
 
     // On a worker.
     let output = cluster.cli_output("h2", "service ls")?;
@@ -178,7 +169,13 @@ fn bad_input_is_refused_with_one_sentence_and_changes_nothing() -> Result<()> {
 /// Returns the cluster state that users can see.
 fn everything(cluster: &Cluster) -> Result<String> {
     let mut text = String::new();
-    for args in ["service ls", "network ls --no-trunc", "node ls", "service inspect web", "network inspect taken"] {
+    for args in [
+        "service ls",
+        "network ls --no-trunc",
+        "node ls",
+        "service inspect web",
+        "network inspect taken",
+    ] {
         text += &cluster.cli("h1", args)?;
     }
     Ok(text)

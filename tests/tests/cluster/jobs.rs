@@ -28,11 +28,17 @@ fn replicated_job_respects_max_concurrent_until_complete() -> Result<()> {
     // The shared log shows that two of the five tasks run at a time.
     let script = "echo in >>/log; sleep 0.3; echo out >>/log";
     cluster.host_sh("h2", "touch /run/swarm/log")?;
-    let args = format!("--mode replicated-job --replicas 5 --max-concurrent 2 \
+    let args = format!(
+        "--mode replicated-job --replicas 5 --max-concurrent 2 \
          --constraint node.hostname==h2 \
-         --mount type=bind,source=/run/swarm/log,target=/log {image} sh -c {}", quote(script));
+         --mount type=bind,source=/run/swarm/log,target=/log {image} sh -c {}",
+        quote(script)
+    );
     let (code, output) = create(&cluster, "five", &args)?;
-    ensure!(code == Some(0) && output.contains("job complete"), "{output}");
+    ensure!(
+        code == Some(0) && output.contains("job complete"),
+        "{output}"
+    );
     ensure!(
         mode_and_replicas(&cluster, "five")? == "replicated job|0/2 (5/5 completed)",
         "{}",
@@ -51,7 +57,10 @@ fn replicated_job_respects_max_concurrent_until_complete() -> Result<()> {
 
     // A forced update runs the job again.
     let (code, report) = cluster.try_cli_merged("h1", "service update --force five")?;
-    ensure!(code == Some(0) && report.contains("job complete"), "{report}");
+    ensure!(
+        code == Some(0) && report.contains("job complete"),
+        "{report}"
+    );
     let runs = cluster.cli(
         "h1",
         "service runs five --format '{{.Run}} {{.State}} {{.Completed}}'",
@@ -67,7 +76,10 @@ fn global_job_runs_on_late_nodes_and_failed_jobs_report_the_cause() -> Result<()
     cluster.cli("h1", "node update --availability pause h3")?;
     let args = format!("--mode global-job {image} true");
     let (code, output) = create(&cluster, "everywhere", &args)?;
-    ensure!(code == Some(0) && output.contains("job complete"), "{output}");
+    ensure!(
+        code == Some(0) && output.contains("job complete"),
+        "{output}"
+    );
     ensure!(mode_and_replicas(&cluster, "everywhere")?.contains("(2/2 completed)"));
     cluster.cli("h1", "node update --availability active h3")?;
     wait_until(WAIT_TIMEOUT, "it has run on the third node", || {
@@ -83,8 +95,11 @@ fn global_job_runs_on_late_nodes_and_failed_jobs_report_the_cause() -> Result<()
     );
     // A failed task is retried until it succeeds.
     let script = "test -e /run/swarm/second && exit 0; touch /run/swarm/second; exit 1";
-    let args = format!("--mode replicated-job --restart-delay 100ms --constraint node.hostname==h1 \
-         --mount type=bind,source=/run/swarm,target=/run/swarm {image} sh -c {}", quote(script));
+    let args = format!(
+        "--mode replicated-job --restart-delay 100ms --constraint node.hostname==h1 \
+         --mount type=bind,source=/run/swarm,target=/run/swarm {image} sh -c {}",
+        quote(script)
+    );
     let (code, output) = create(&cluster, "stubborn", &args)?;
     ensure!(code == Some(0), "{output}");
     // Invalid flags are rejected with an example.
@@ -95,10 +110,15 @@ fn global_job_runs_on_late_nodes_and_failed_jobs_report_the_cause() -> Result<()
         ("--max-concurrent 2", "replicated-job"),
     ] {
         let (code, output) = create(&cluster, "refused", &format!("{args} {image}"))?;
-        ensure!(code == Some(1) && output.contains(reason), "{args:?}: {output}");
+        ensure!(
+            code == Some(1) && output.contains(reason),
+            "{args:?}: {output}"
+        );
     }
-    let args = format!("--mode replicated-job --schedule '0 3 * * *' --schedule-zone Europe/Berlin \
-         {image} true");
+    let args = format!(
+        "--mode replicated-job --schedule '0 3 * * *' --schedule-zone Europe/Berlin \
+         {image} true"
+    );
     let (code, output) = create(&cluster, "nightly", &args)?;
     ensure!(
         code == Some(0) && output.contains("waiting for the first run: 0 3 * * * (Europe/Berlin)"),

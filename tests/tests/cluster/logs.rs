@@ -45,7 +45,12 @@ fn logs_of_ended_tasks_are_kept_as_long_as_the_tasks() -> Result<()> {
     }
     // Logs also survive an update that replaces their task, and a restart of swarmd.
     let sleep = "echo first; exec sleep 1000000";
-    let before = cluster.create_service("h1", "good", 1, &format!("--init {busybox} sh -c {}", quote(sleep)))?;
+    let before = cluster.create_service(
+        "h1",
+        "good",
+        1,
+        &format!("--init {busybox} sh -c {}", quote(sleep)),
+    )?;
     cluster.cli("h1", "service update --env-add A=b good")?;
     cluster.cli("h1", "service rm bad")?;
     cluster.stop("h1")?;
@@ -59,7 +64,10 @@ fn logs_of_ended_tasks_are_kept_as_long_as_the_tasks() -> Result<()> {
         Ok(left.trim().is_empty().then_some(()))
     })?;
     let (code, output) = cluster.try_cli("h1", &format!("logs {}", before[0].id))?;
-    ensure!(code == Some(1) && output.contains("no such task"), "{output}");
+    ensure!(
+        code == Some(1) && output.contains("no such task"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -107,7 +115,10 @@ fn following_a_log_handles_binary_data_long_lines_and_rotation() -> Result<()> {
     cluster.cli("h1", "service rm loud")?;
     let mut rest = String::new();
     stdout.read_to_string(&mut rest)?;
-    ensure!(output == *b"done\n" && rest == "prompt", "{output:?} {rest:?}");
+    ensure!(
+        output == *b"done\n" && rest == "prompt",
+        "{output:?} {rest:?}"
+    );
     ensure!(follower.wait()?.success());
     Ok(())
 }

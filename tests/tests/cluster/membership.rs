@@ -35,16 +35,17 @@ fn promotion_and_demotion_keep_the_cluster_and_its_tasks_running() -> Result<()>
     // The other managers continue without the first.
     cluster.cli("h2", "node demote h1")?;
     wait_manager(&cluster, "h2", "h1", false)?;
-    cluster.cli(
-        "h2",
-        "network create --driver overlay without-h1",
+    cluster.cli("h2", "network create --driver overlay without-h1")?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the demoted node rejects manager requests",
+        || {
+            let output = cluster.cli_output("h1", "node ls")?;
+            Ok(String::from_utf8_lossy(&output.stderr)
+                .contains("Worker nodes can't be used")
+                .then_some(()))
+        },
     )?;
-    wait_until(WAIT_TIMEOUT, "the demoted node rejects manager requests", || {
-        let output = cluster.cli_output("h1", "node ls")?;
-        Ok(String::from_utf8_lossy(&output.stderr)
-            .contains("Worker nodes can't be used")
-            .then_some(()))
-    })?;
     // No container was affected.
     let tasks = cluster.wait_running("h2", "stay", 3)?;
     ensure!(tasks.len() == 3, "{tasks:?}");
@@ -81,14 +82,15 @@ fn former_manager_restored_from_a_backup_causes_no_election() -> Result<()> {
     cluster.host_sh("h3", back)?;
     cluster.skew("h3", "+8760h".parse()?)?;
     cluster.start("h3")?;
-    wait_until(WAIT_TIMEOUT, "h3 logs that certificates have expired", || {
-        let log = cluster.log("h3")?;
-        Ok(log.contains("certificate expired").then_some(()))
-    })?;
-    cluster.cli(
-        "h1",
-        "network create --driver overlay during",
+    wait_until(
+        WAIT_TIMEOUT,
+        "h3 logs that certificates have expired",
+        || {
+            let log = cluster.log("h3")?;
+            Ok(log.contains("certificate expired").then_some(()))
+        },
     )?;
+    cluster.cli("h1", "network create --driver overlay during")?;
     // With the right time it connects, is rejected as a manager, and continues as a worker.
     cluster.heal()?;
     wait_until(WAIT_TIMEOUT, "h3 is a worker", || {
@@ -99,14 +101,14 @@ fn former_manager_restored_from_a_backup_causes_no_election() -> Result<()> {
     })?;
     wait_manager(&cluster, "h1", "h3", false)?;
     wait_until(WAIT_TIMEOUT, "h3 is ready", || {
-        let nodes = cluster.cli(
-            "h1",
-            "node ls --format '{{.Hostname}} {{.Status}}'",
-        )?;
+        let nodes = cluster.cli("h1", "node ls --format '{{.Hostname}} {{.Status}}'")?;
         Ok(nodes.contains("h3 Ready").then_some(()))
     })?;
     cluster.cli("h1", "network create --driver overlay after")?;
-    ensure!(elections(&cluster)? == before, "the former manager caused an election");
+    ensure!(
+        elections(&cluster)? == before,
+        "the former manager caused an election"
+    );
     Ok(())
 }
 
@@ -116,10 +118,7 @@ fn demotion_that_would_lose_the_quorum_is_refused() -> Result<()> {
     cluster.kill("h3")?;
     wait_until(WAIT_TIMEOUT, "h3 is seen as unreachable", || {
         Ok(cluster
-            .cli(
-                "h1",
-                "node ls --format '{{.Hostname}} {{.ManagerStatus}}'",
-            )?
+            .cli("h1", "node ls --format '{{.Hostname}} {{.ManagerStatus}}'")?
             .contains("h3 Unreachable")
             .then_some(()))
     })?;
@@ -146,7 +145,10 @@ fn a_node_that_left_can_be_removed_and_join_again() -> Result<()> {
         "h1",
         "web",
         2,
-        &format!("--network net --replicas 2 --stop-grace-period 1s {} sleep 1000000", busybox()),
+        &format!(
+            "--network net --replicas 2 --stop-grace-period 1s {} sleep 1000000",
+            busybox()
+        ),
     )?;
     let output = cluster.cli("h2", "leave")?;
     ensure!(output.contains("Node left the swarm."), "{output}");
@@ -282,7 +284,10 @@ fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
         "h1",
         "web",
         2,
-        &format!("--replicas 2 --stop-grace-period 1s {} sleep 1000000", busybox()),
+        &format!(
+            "--replicas 2 --stop-grace-period 1s {} sleep 1000000",
+            busybox()
+        ),
     )?;
     cluster.cli("h1", "node update --availability drain h2")?;
     wait_until(WAIT_TIMEOUT, "all tasks have left h2", || {
@@ -304,17 +309,19 @@ fn drained_and_paused_nodes_get_no_tasks() -> Result<()> {
 }
 
 fn wait_manager(cluster: &Cluster, via: &str, host: &str, manager: bool) -> Result<()> {
-    wait_until(WAIT_TIMEOUT, &format!("{host} is a manager: {manager}"), || {
-        let listing = cluster.cli(
-            via,
-            "node ls --format '{{.Hostname}} {{.ManagerStatus}}'",
-        )?;
-        let line = listing
-            .lines()
-            .find(|line| line.starts_with(&format!("{host} ")))
-            .context("no such node")?;
-        let is = line.ends_with("Reachable") || line.ends_with("Leader");
-        let not = line.trim() == host;
-        Ok(if manager { is } else { not }.then_some(()))
-    })
+    wait_until(
+        WAIT_TIMEOUT,
+        &format!("{host} is a manager: {manager}"),
+        || {
+            let listing =
+                cluster.cli(via, "node ls --format '{{.Hostname}} {{.ManagerStatus}}'")?;
+            let line = listing
+                .lines()
+                .find(|line| line.starts_with(&format!("{host} ")))
+                .context("no such node")?;
+            let is = line.ends_with("Reachable") || line.ends_with("Leader");
+            let not = line.trim() == host;
+            Ok(if manager { is } else { not }.then_some(()))
+        },
+    )
 }

@@ -60,8 +60,14 @@ fn prometheus_evaluates_every_alert_and_grafana_query() -> Result<()> {
         cluster.start(host)?;
     }
     cluster.cli("h1", "network create --driver overlay net")?;
-    cluster.cli("h1", &format!("service create --quiet --name web --network net --replicas 2 --publish 8080:80 \
-         {}", nginx()))?;
+    cluster.cli(
+        "h1",
+        &format!(
+            "service create --quiet --name web --network net --replicas 2 --publish 8080:80 \
+         {}",
+            nginx()
+        ),
+    )?;
     cluster.wait_running("h1", "web", 2)?;
     for path in ["health", "ready"] {
         cluster.host_sh("h2", &format!("curl -sf http://127.0.0.1:9323/{path}"))?;
@@ -106,12 +112,16 @@ fn prometheus_evaluates_every_alert_and_grafana_query() -> Result<()> {
 
 fn check_queries(cluster: &Cluster, deploy: &Path) -> Result<()> {
     // Rates need two scrapes.
-    wait_until(WAIT_TIMEOUT, "Prometheus has scraped both nodes twice", || {
-        let ups = run_query(cluster, "count_over_time(up[1m])").unwrap_or_default();
-        let twice =
-            |up: &Value| up["value"][1].as_str().and_then(|n| n.parse::<u32>().ok()) > Some(2);
-        Ok((ups.len() == 2 && ups.iter().all(twice)).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "Prometheus has scraped both nodes twice",
+        || {
+            let ups = run_query(cluster, "count_over_time(up[1m])").unwrap_or_default();
+            let twice =
+                |up: &Value| up["value"][1].as_str().and_then(|n| n.parse::<u32>().ok()) > Some(2);
+            Ok((ups.len() == 2 && ups.iter().all(twice)).then_some(()))
+        },
+    )?;
     let board: Value = serde_json::from_str(&std::fs::read_to_string(deploy.join("board.json"))?)?;
     let mut panel_queries = Vec::new();
     queries(&board, &mut panel_queries);
@@ -147,7 +157,9 @@ fn a_manager_without_a_quorum_is_not_ready() -> Result<()> {
         let script = format!(
             "curl -si 127.0.0.1:9323/ready | grep '^HTTP/1.1 {status}' && curl -s 127.0.0.1:9323/metrics | grep '^swarm_raft_has_leader {has_leader}'"
         );
-        wait_until(WAIT_TIMEOUT, &script, || cluster.host_sh("h1", &script).map(Some))
+        wait_until(WAIT_TIMEOUT, &script, || {
+            cluster.host_sh("h1", &script).map(Some)
+        })
     };
     wait_status(&cluster, 200, 1)?;
     cluster.kill("h2")?;

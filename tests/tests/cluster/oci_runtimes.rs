@@ -38,8 +38,11 @@ fn with_engine(cluster: &mut Cluster, engine: &str) -> Result<()> {
         "h1",
         "box",
         1,
-        &format!("--network net --constraint node.hostname==h2 --limit-memory 64M --env A=b \
-         --stop-grace-period 1s {} sh -c 'echo started; exec sleep 1000000'", busybox()),
+        &format!(
+            "--network net --constraint node.hostname==h2 --limit-memory 64M --env A=b \
+         --stop-grace-period 1s {} sh -c 'echo started; exec sleep 1000000'",
+            busybox()
+        ),
     )?;
     // The container belongs to this runtime.
     let list = format!("{engine} --root /run/swarm/runtime/engine list -q");

@@ -23,7 +23,8 @@ impl Workload {
     fn start(cluster: &Cluster, hosts: &'static [&'static str], flags: &str) -> Result<Self> {
         cluster.script("h1", "swarm network create -d overlay net")?;
         cluster.client("h1", "client", hosts[0], "net")?;
-        cluster.script("h1",
+        cluster.script(
+            "h1",
             &format!("swarm service create -q --name web --network net {flags} nginx"),
         )?;
         let fetcher = Fetcher::start(cluster, hosts[0], "client.1", "http://web")?;
@@ -36,7 +37,10 @@ impl Workload {
 
     fn ensure_no_request_failed(self, cluster: &Cluster) -> Result<()> {
         let (good, bad, reason) = self.fetcher.stop(cluster, self.hosts[0])?;
-        ensure!(bad == 0 && good > 0, "{good} answered, {bad} failed: {reason}");
+        ensure!(
+            bad == 0 && good > 0,
+            "{good} answered, {bad} failed: {reason}"
+        );
         Ok(())
     }
 
@@ -51,7 +55,8 @@ fn processes(cluster: &Cluster, hosts: &[&str]) -> Result<Vec<String>> {
     hosts
         .iter()
         .map(|host| {
-            cluster.script(host,
+            cluster.script(
+                host,
                 "docker inspect -f '{{.Name}} {{.State.Pid}}' $(docker ps -q | sort)",
             )
         })

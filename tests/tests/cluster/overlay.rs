@@ -13,15 +13,15 @@ use crate::support::{Commands as _, quote};
 #[test]
 fn a_container_reaches_a_service_on_other_hosts_by_name() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
-    cluster.cli(
-        "h1",
-        "network create --driver overlay my-net",
-    )?;
+    cluster.cli("h1", "network create --driver overlay my-net")?;
     let web = cluster.create_service(
         "h1",
         "web",
         2,
-        &format!("--network my-net --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
+        &format!(
+            "--network my-net --replicas 2 --constraint node.hostname!=h3 {}",
+            nginx()
+        ),
     )?;
     let mut nodes: Vec<_> = web.iter().map(|task| task.node.as_str()).collect();
     nodes.sort_unstable();
@@ -137,7 +137,10 @@ fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
         "h1",
         "web",
         2,
-        &format!("--network quiet --replicas 2 --constraint node.hostname!=h3 {}", nginx()),
+        &format!(
+            "--network quiet --replicas 2 --constraint node.hostname!=h3 {}",
+            nginx()
+        ),
     )?;
     cluster.client("h1", "client", "h3", "quiet")?;
     cluster.sh("h3", "client.1", "for i in 1 2 3 4 5 6; do wget -qO- http://web >/dev/null || exit 1; done; ping -c 2 -W 2 tasks.web")?;
@@ -173,10 +176,7 @@ fn nothing_is_flooded_and_no_arp_leaves_the_host() -> Result<()> {
 #[test]
 fn internal_network_has_no_egress() -> Result<()> {
     let cluster = Cluster::up(2, 1)?;
-    cluster.cli(
-        "h1",
-        "network create --driver overlay --internal inside",
-    )?;
+    cluster.cli("h1", "network create --driver overlay --internal inside")?;
     cluster.client("h1", "a", "h1", "inside")?;
     cluster.client("h1", "b", "h2", "inside")?;
     cluster.sh("h1", "a.1", "ping -c 1 -W 2 tasks.b")?;
@@ -273,13 +273,17 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
     for _ in 0..3 {
         let start = Instant::now();
         cluster.cli("h1", "service scale --detach web=1")?;
-        wait_until(WAIT_TIMEOUT, "two hosts have no trace of the network", || {
-            let mut clean = 0;
-            for host in ["h1", "h2", "h3"] {
-                clean += usize::from(trace(&cluster, host)? == Trace::default());
-            }
-            Ok((clean == 2).then_some(()))
-        })?;
+        wait_until(
+            WAIT_TIMEOUT,
+            "two hosts have no trace of the network",
+            || {
+                let mut clean = 0;
+                for host in ["h1", "h2", "h3"] {
+                    clean += usize::from(trace(&cluster, host)? == Trace::default());
+                }
+                Ok((clean == 2).then_some(()))
+            },
+        )?;
         fastest = fastest.min(start.elapsed());
         cluster.cli("h1", "service scale --detach web=3")?;
         cluster.wait_running("h1", "web", 3)?;
@@ -290,9 +294,11 @@ fn a_network_exists_only_where_a_task_is_on_it() -> Result<()> {
     );
     cluster.cli("h1", "service rm web")?;
     for host in ["h1", "h2", "h3"] {
-        wait_until(WAIT_TIMEOUT, "the network is gone with its last task", || {
-            Ok((trace(&cluster, host)? == Trace::default()).then_some(()))
-        })
+        wait_until(
+            WAIT_TIMEOUT,
+            "the network is gone with its last task",
+            || Ok((trace(&cluster, host)? == Trace::default()).then_some(())),
+        )
         .with_context(|| format!("{host}: {:?}", trace(&cluster, host)))?;
     }
     Ok(())
@@ -306,8 +312,11 @@ fn dnsrr_answers_with_every_task_and_aliases_work() -> Result<()> {
         "h1",
         "db",
         3,
-        &format!("--network name=names,alias=store --endpoint-mode dnsrr --replicas 3 {} sleep \
-         1000000", busybox()),
+        &format!(
+            "--network name=names,alias=store --endpoint-mode dnsrr --replicas 3 {} sleep \
+         1000000",
+            busybox()
+        ),
     )?;
     cluster.client("h1", "client", "h2", "names")?;
     for name in ["db", "tasks.db", "store"] {
@@ -377,7 +386,15 @@ fn network_can_be_removed_and_recreated_right_after_its_service() -> Result<()> 
     for _ in 0..4 {
         let network = "network create --driver overlay --subnet 10.77.0.0/24 net";
         cluster.cli("h1", network)?;
-        cluster.create_service("h1", "s", 2, &format!("--network net --replicas 2 --stop-grace-period 2s {image} sh -c {}", quote(stubborn)))?;
+        cluster.create_service(
+            "h1",
+            "s",
+            2,
+            &format!(
+                "--network net --replicas 2 --stop-grace-period 2s {image} sh -c {}",
+                quote(stubborn)
+            ),
+        )?;
         cluster.host_sh("h1", "swarm service rm s && swarm network rm net")?;
         let left = cluster.cli("h1", "network ls --format {{.Name}}")?;
         ensure!(!left.lines().any(|name| name == "net"), "{left}");

@@ -70,10 +70,7 @@ fn ports_are_added_and_removed_without_new_tasks_and_belong_to_one_service() -> 
             Ok((answers(port)? == open).then_some(()))
         })
     };
-    cluster.cli(
-        "h1",
-        "service update -d --publish-add 8080:80 web",
-    )?;
+    cluster.cli("h1", "service update -d --publish-add 8080:80 web")?;
     until(8080, true)?;
     cluster.cli(
         "h1",
@@ -83,16 +80,16 @@ fn ports_are_added_and_removed_without_new_tasks_and_belong_to_one_service() -> 
     until(8080, false)?;
     let (status, output) = cluster.try_cli(
         "h1",
-        &format!("service create -d --name api -p 9090:80 {} sleep 9", busybox()),
+        &format!(
+            "service create -d --name api -p 9090:80 {} sleep 9",
+            busybox()
+        ),
     )?;
     ensure!(
         status == Some(1) && output.contains("in use by service 'web'"),
         "{output}"
     );
-    cluster.cli(
-        "h1",
-        "service update -d --publish-rm 80 web",
-    )?;
+    cluster.cli("h1", "service update -d --publish-rm 80 web")?;
     until(9090, false)?;
     ensure!(ids(&cluster)? == before, "its task was replaced");
     Ok(())
@@ -103,10 +100,14 @@ fn no_request_fails_during_update_scaling_drain_and_rollback() -> Result<()> {
     let cluster = Cluster::up(4, 1)?;
     cluster.cli("h1", "network create --driver overlay net")?;
     let check = "wget -qO /dev/null http://127.0.0.1/";
-    let args = format!("-p 8080:80 --network net --replicas 5 --health-cmd {} --health-interval 200ms \
+    let args = format!(
+        "-p 8080:80 --network net --replicas 5 --health-cmd {} --health-interval 200ms \
          --health-retries 2 --stop-grace-period 2s --update-parallelism 2 \
          --update-monitor 1s --update-failure-action rollback --rollback-monitor 1s \
-         --constraint node.hostname!=h4 {}", quote(check), nginx());
+         --constraint node.hostname!=h4 {}",
+        quote(check),
+        nginx()
+    );
     cluster.create_service("h1", "web", 5, &args)?;
     cluster.client("h1", "client", "h4", "net")?;
     let ports = [
@@ -131,10 +132,7 @@ fn no_request_fails_during_update_scaling_drain_and_rollback() -> Result<()> {
         status == Some(1) && output.contains("service rolled back"),
         "{output}"
     );
-    let shown = cluster.cli(
-        "h1",
-        "service inspect --format {{.UpdateStatus.State}} web",
-    )?;
+    let shown = cluster.cli("h1", "service inspect --format {{.UpdateStatus.State}} web")?;
     ensure!(shown.trim() == "rollback_completed", "{shown}");
     cluster.wait_running("h1", "web", 5)?;
     let (good, failed, reason) = fetcher.stop(&cluster, "h4")?;
@@ -218,9 +216,11 @@ fn a_half_closed_connection_gets_its_whole_response_before_the_task_stops() -> R
         "{read:?} after {} bytes",
         response.len()
     );
-    wait_until(WAIT_TIMEOUT, "the task stops with its last connection", || {
-        Ok((!has_sandbox(&cluster, "h1", &task)?).then_some(()))
-    })
+    wait_until(
+        WAIT_TIMEOUT,
+        "the task stops with its last connection",
+        || Ok((!has_sandbox(&cluster, "h1", &task)?).then_some(())),
+    )
 }
 
 fn has_sandbox(cluster: &Cluster, host: &str, task: &str) -> Result<bool> {

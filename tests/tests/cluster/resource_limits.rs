@@ -65,12 +65,7 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
         template,
     )?;
     config("label", "{{.Service.Labels}}".repeat(2000), template)?;
-    cluster.create_service(
-        "h1",
-        "warm",
-        1,
-        &format!("--config big {image} sleep 1000"),
-    )?;
+    cluster.create_service("h1", "warm", 1, &format!("--config big {image} sleep 1000"))?;
     let before = peak_memory(&cluster)?;
 
     let create = ["service", "create", "--detach", "--name", "web"];
@@ -91,7 +86,9 @@ fn templates_of_the_largest_sizes_are_refused_or_served_in_little_memory() -> Re
     refuse(&["--config=big", &a, &b, &c], "add up to more than 8 MiB")?;
 
     let served = format!("--replicas=10 --config=big --config=label {a} {b} {image} sleep 1000");
-    timed("served", || cluster.create_service("h1", "web", 10, &served))?;
+    timed("served", || {
+        cluster.create_service("h1", "web", 10, &served)
+    })?;
     let size = cluster.sh("h1", "web.1", "cat /a /b | wc -c")?;
     ensure!(size.trim() == "8191992", "{size}");
     let update = [
@@ -243,7 +240,10 @@ fn otlp_works_and_swarmd_restarts_on_a_host_without_root_certificates() -> Resul
     let image = busybox();
     let endpoint = "--log-opt=otlp-endpoint=http://127.0.0.1:4318";
     let command = "echo hello-otlp; exec sleep 1000";
-    let args = format!("--log-driver=otlp {endpoint} {image} sh -c {}", quote(command));
+    let args = format!(
+        "--log-driver=otlp {endpoint} {image} sh -c {}",
+        quote(command)
+    );
     let tasks = cluster.create_service("h1", "web", 1, &args)?;
     cluster.stop("h1")?;
     cluster.start("h1")?;

@@ -20,7 +20,10 @@ fn rejected_task_is_retried_once_per_restart_delay() -> Result<()> {
     let create = "service create --detach --name web --restart-delay 2s --constraint";
     let begun = Instant::now();
     let mount = format!("type=bind,source={missing},target=/data");
-    cluster.cli("h1", &format!("{create} {here} --mount {} {}", quote(&mount), nginx()))?;
+    cluster.cli(
+        "h1",
+        &format!("{create} {here} --mount {} {}", quote(&mount), nginx()),
+    )?;
     let rejected = || -> Result<BTreeSet<String>> {
         let format = "{{.ID}} {{.CurrentState}}";
         let tasks = cluster.cli("h1", &format!("service ps web --format '{format}'"))?;
@@ -80,11 +83,17 @@ fn unschedulable_task_reports_the_reason() -> Result<()> {
     let cluster = Cluster::up(3, 1)?;
     cluster.cli(
         "h1",
-        &format!("service create --detach --name big --reserve-memory 1000g {}", busybox()),
+        &format!(
+            "service create --detach --name big --reserve-memory 1000g {}",
+            busybox()
+        ),
     )?;
     cluster.cli(
         "h1",
-        &format!("service create --detach --name picky --constraint node.labels.zone==b {}", busybox()),
+        &format!(
+            "service create --detach --name picky --constraint node.labels.zone==b {}",
+            busybox()
+        ),
     )?;
     for (service, reason) in [
         ("big", "no suitable node (insufficient memory on 3 nodes)"),

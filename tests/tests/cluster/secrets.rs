@@ -41,10 +41,12 @@ fn a_secret_is_in_its_containers_only_and_new_data_replaces_them() -> Result<()>
         ),
     )?;
     let busybox = busybox();
-    let create = format!("--secret password \
+    let create = format!(
+        "--secret password \
          --secret source=password,target=/etc/app/key,uid=5,gid=6,mode=0400 \
          --config source=app.conf,target=/etc/app/conf --env A=b \
-         --constraint node.hostname==h2 --init {busybox} sleep 1000000");
+         --constraint node.hostname==h2 --init {busybox} sleep 1000000"
+    );
     let web = cluster.create_service("h1", "web", 1, &create)?;
     let inside = |task: &str, script: &str| cluster.sh("h2", task, script);
     let output = inside(

@@ -36,16 +36,15 @@ fn a_removed_manager_takes_over_neither_managers_nor_workers() -> Result<()> {
     cluster.wait_script("h2", "swarm node demote h1")?;
     cluster.wait_script("h2", "swarm node rm --force h1")?;
     cluster.script("h2", "echo x | swarm secret create later -")?;
-    cluster.wait_script("h4",
+    cluster.wait_script(
+        "h4",
         "swarm info | grep 99.2:2377; ! swarm info | grep 99.1:2377",
     )?;
     cluster.wait_script("h1", "swarm recover --yes")?;
     cluster.heal()?;
 
     // h5 picks a manager at random: it starts with its old list until it has picked h1.
-    cluster.script("h5",
-        "cp -a /var/lib/swarm/agent /etc/swarm/agent",
-    )?;
+    cluster.script("h5", "cp -a /var/lib/swarm/agent /etc/swarm/agent")?;
     for attempt in 0.. {
         let before = cluster.log("h5")?.len();
         cluster.start("h5")?;
@@ -58,7 +57,8 @@ fn a_removed_manager_takes_over_neither_managers_nor_workers() -> Result<()> {
         }
         ensure!(!log.contains("99.1:2377") && attempt < 50, "{log}");
         cluster.stop("h5")?;
-        cluster.script("h5",
+        cluster.script(
+            "h5",
             "rm -r /var/lib/swarm/agent; cp -a /etc/swarm/agent /var/lib/swarm",
         )?;
     }
@@ -73,7 +73,8 @@ fn a_removed_manager_takes_over_neither_managers_nor_workers() -> Result<()> {
     wait_refusal(&cluster, "h3", 0)?;
 
     // The same after a drill with an old backup, which gives h1 a new node ID.
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm leave --force; swarm restore --force /etc/swarm/file",
     )?;
     for host in ["h3", "h4"] {
@@ -87,7 +88,8 @@ fn a_removed_manager_takes_over_neither_managers_nor_workers() -> Result<()> {
     cluster.start("h2")?;
     cluster.wait_ready_nodes("h3", 4)?;
     for host in ["h2", "h3"] {
-        cluster.wait_script(host,
+        cluster.wait_script(
+            host,
             &format!("swarm secret inspect later; [ ! -e {KEPT} ]"),
         )?;
     }
@@ -101,9 +103,7 @@ fn a_worker_finds_a_manager_that_was_replaced_while_it_was_offline() -> Result<(
     cluster.script("h1", "swarm node promote h2")?;
     cluster.wait_script("h2", "swarm node demote h1")?;
     // A committed demotion deletes the log.
-    cluster.wait_script("h1",
-        &format!("{NO_LOG}; [ ! -e {KEPT} ]; swarm leave"),
-    )?;
+    cluster.wait_script("h1", &format!("{NO_LOG}; [ ! -e {KEPT} ]; swarm leave"))?;
     let join = cluster.wait_script("h2", "swarm join-token manager | grep SWMTKN")?;
     // The only address that h3 knows has a manager with another node ID.
     cluster.script("h1", &join)?;
@@ -116,66 +116,58 @@ fn a_worker_finds_a_manager_that_was_replaced_while_it_was_offline() -> Result<(
 fn an_expelled_manager_keeps_its_log_and_can_go_back_to_it() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     let key_file = "/var/lib/swarm/certificates/swarm-node.pem";
-    let key = cluster.script("h1",
+    let key = cluster.script(
+        "h1",
         "swarm cluster update --autolock >&2; swarm unlock-key -q",
     )?;
     cluster.wait_script("h2", &format!("grep LOCKED {key_file}"))?;
     cluster.cut("h1", "h2")?;
     cluster.cut("h1", "h3")?;
-    cluster.wait_script("h2",
-        "printf hunter2 | swarm secret create later -",
-    )?;
+    cluster.wait_script("h2", "printf hunter2 | swarm secret create later -")?;
     cluster.wait_script("h1", "swarm recover --yes")?;
     cluster.heal()?;
-    cluster.wait_script("h2",
-        &format!("{NO_LOG}; grep PRIVATE {key_file}"),
-    )?;
+    cluster.wait_script("h2", &format!("{NO_LOG}; grep PRIVATE {key_file}"))?;
     cluster.wait_ready_nodes("h1", 3)?;
     cluster.script_fails("h1", "swarm secret inspect later", "later")?;
-    let name = cluster.script("h2",
+    let name = cluster.script(
+        "h2",
         "swarm recover --dry-run | sed -n 's/^Retained log: //p'",
     )?;
-    cluster.script("h2",
+    cluster.script(
+        "h2",
         &format!("cd {KEPT}/{name}; [ -d raft/journal ]; ! grep -r -e hunter2 -e PRIVATE ."),
     )?;
 
     // A promotion, a committed demotion and a restart leave it alone, and keep no other log.
     cluster.script("h1", "swarm node promote h2")?;
     cluster.wait_script("h2", "swarm node demote h2")?;
-    cluster.wait_script("h2",
-        &format!("{NO_LOG}; grep PRIVATE {key_file}"),
-    )?;
+    cluster.wait_script("h2", &format!("{NO_LOG}; grep PRIVATE {key_file}"))?;
     restart(&mut cluster, "h2")?;
     ensure!(cluster.script("h2", &format!("ls {KEPT}"))? == name);
 
     let go_back = format!("swarm recover --yes --from-log {name}");
-    cluster.script_fails("h2",
-        &format!("echo wrong | {go_back}"),
-        "unlock key",
-    )?;
-    let join = cluster.script("h2",
-        &format!("echo {key} | {go_back} | grep SWMTKN"),
-    )?;
+    cluster.script_fails("h2", &format!("echo wrong | {go_back}"), "unlock key")?;
+    let join = cluster.script("h2", &format!("echo {key} | {go_back} | grep SWMTKN"))?;
     for host in ["h3", "h1"] {
         let output = cluster.script(host, &join)?;
         ensure!(output.contains("as a worker"), "{host}: {output}");
     }
     cluster.wait_ready_nodes("h2", 3)?;
-    cluster.script("h2",
+    cluster.script(
+        "h2",
         &format!("swarm secret inspect later; grep LOCKED {key_file}"),
     )?;
     // Now h1 retains its log.
-    cluster.wait_script("h1",
-        &format!("{NO_LOG}; ls {KEPT}/*/raft/member"),
-    )?;
+    cluster.wait_script("h1", &format!("{NO_LOG}; ls {KEPT}/*/raft/member"))?;
 
     // A retained log outlives the membership, until root removes it.
-    cluster.script("h3",
+    cluster.script(
+        "h3",
         &format!("swarm leave; echo {key} | swarm recover --yes --from-log $(ls {KEPT})"),
     )?;
     cluster.wait_script("h3", "swarm node ls")?;
     cluster.script("h1", &format!("rm -r {KEPT}/*"))?;
-    cluster.script_fails("h1", &go_back, "no kept log")
+    cluster.script_fails("h1", &go_back, "no retained log")
 }
 
 #[test]
@@ -188,9 +180,7 @@ fn a_member_cannot_take_the_hostname_of_another() -> Result<()> {
     )?;
     cluster.script("h2", "hostname H3")?;
     restart(&mut cluster, "h2")?;
-    cluster.wait_script("h1",
-        "swarm status | grep 'hostname \"H3\" is refused'",
-    )?;
+    cluster.wait_script("h1", "swarm status | grep 'hostname \"H3\" is refused'")?;
     cluster.wait_ready_nodes("h1", 3)?;
     ensure!(cluster.script("h1", &hostname)? == "h2");
     ensure!(cluster.wait_running("h1", "vault", 1)?[0].node == "h3");
@@ -204,29 +194,28 @@ fn a_member_cannot_take_the_hostname_of_another() -> Result<()> {
     let join = cluster.script("h1", "swarm join-token worker | grep SWMTKN")?;
     cluster.script("h3", &join)?;
     cluster.wait_running("h1", "vault", 2)?;
-    cluster.wait_script("h1",
-        "swarm status | grep '2 nodes have the same hostname'",
-    )
-    .map(drop)
+    cluster
+        .wait_script("h1", "swarm status | grep '2 nodes have the same hostname'")
+        .map(drop)
 }
 
 #[test]
 fn privileged_services_are_shown_before_they_are_adopted() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm cluster update --allow privileged; swarm node update --label-add vault=yes h3
         create='swarm service create -q --mode global --constraint node.hostname==h3'
         $create --name root --privileged busybox sleep 1000
         $create --name files --mount type=bind,source=/etc,target=/host busybox sleep 1000",
     )?;
     cluster.kill("h1")?;
-    let accept = cluster.wait_script("h2",
-        "swarm recover --from-agents | grep -- --accept",
-    )?;
+    let accept = cluster.wait_script("h2", "swarm recover --from-agents | grep -- --accept")?;
     // The preview that root saw before h3 joined does not cover h3's services.
     cluster.script("h2", "swarm recover")?;
     cluster.wait_script("h3", &accept)?;
-    cluster.script_fails("h2",
+    cluster.script_fails(
+        "h2",
         "swarm recover --finish --force",
         "\nPrivileged: global service root from h3",
     )?;
@@ -238,9 +227,7 @@ fn privileged_services_are_shown_before_they_are_adopted() -> Result<()> {
     ] {
         ensure!(output.contains(expected), "{output}");
     }
-    cluster.script("h2",
-        "swarm recover --finish --exclude-service root",
-    )?;
+    cluster.script("h2", "swarm recover --finish --exclude-service root")?;
     cluster.wait_ready_nodes("h2", 2)?;
     ensure!(cluster.script("h2", "swarm service ls --format '{{.Name}}'")? == "files");
     Ok(())

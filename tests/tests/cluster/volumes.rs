@@ -12,7 +12,8 @@ fn a_task_goes_back_to_its_volume_and_waits_for_its_node() -> Result<()> {
     let mut cluster = Cluster::up(3, 1)?;
     let busybox = busybox();
     let mount = "source=data,target=/data,volume-label=a=b";
-    let create = format!("--mount {mount} --constraint node.role==worker --init {busybox} sleep 1000000");
+    let create =
+        format!("--mount {mount} --constraint node.role==worker --init {busybox} sleep 1000000");
     let db = cluster.create_service("h1", "db", 1, &create)?;
     let (home, name) = (db[0].node.clone(), db[0].name.clone());
     cluster.sh(&home, &name, "echo kept >/data/file")?;
@@ -37,10 +38,14 @@ fn a_task_goes_back_to_its_volume_and_waits_for_its_node() -> Result<()> {
     // No other node has the data, so the task stays pending and reports why.
     cluster.cli("h1", &format!("node update --availability drain {home}"))?;
     let reason = format!("its volumes are on {home}: no suitable node (1 node is drained)");
-    wait_until(WAIT_TIMEOUT, "the task reports where its volumes are", || {
-        let tasks = cluster.cli("h1", "service ps --no-trunc db")?;
-        Ok(tasks.contains(&reason).then_some(()))
-    })?;
+    wait_until(
+        WAIT_TIMEOUT,
+        "the task reports where its volumes are",
+        || {
+            let tasks = cluster.cli("h1", "service ps --no-trunc db")?;
+            Ok(tasks.contains(&reason).then_some(()))
+        },
+    )?;
     cluster.cli("h1", &format!("node update --availability active {home}"))?;
     let now = cluster.wait_running("h1", "db", 1)?;
     ensure!(cluster.sh(&home, &now[0].name, "cat /data/file")? == "kept\n");
@@ -60,15 +65,20 @@ fn a_database_keeps_its_data_and_its_clients_over_a_restart_of_its_node() -> Res
     let image = format!("{REGISTRY}/postgres");
     cluster.host_sh("h1", "printf hunter2 | swarm secret create password -")?;
     cluster.cli("h1", "network create --driver overlay net")?;
-    let args = format!("--secret password --env POSTGRES_PASSWORD_FILE=/run/secrets/password \
+    let args = format!(
+        "--secret password --env POSTGRES_PASSWORD_FILE=/run/secrets/password \
          --mount source=pgdata,target=/var/lib/postgresql/data \
          --health-cmd 'pg_isready -q -h 127.0.0.1' --health-interval 500ms \
          --health-start-period 1m --restart-delay 100ms --network net \
-         --constraint node.role==worker {image}");
+         --constraint node.role==worker {image}"
+    );
     let db = cluster.create_service("h1", "db", 1, &args)?;
     let home = db[0].node.clone();
     let args = format!("--network net --constraint node.hostname==h1 --init {image} sleep 1000000");
-    let client = cluster.create_service("h1", "client", 1, &args)?.remove(0).name;
+    let client = cluster
+        .create_service("h1", "client", 1, &args)?
+        .remove(0)
+        .name;
     let query = |question: &str| {
         let script = format!(
             "PGPASSWORD=hunter2 PGCONNECT_TIMEOUT=3 psql -h db -U postgres -At -c '{question}'"

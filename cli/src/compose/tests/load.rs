@@ -400,7 +400,7 @@ fn an_unset_variable_is_reported_once() {
 
 #[test]
 fn every_key_is_documented() {
-    let table = include_str!("../../../../docs/compose-file.md");
+    let table = include_str!("../../../../docs/reference/compose.md");
     let (services, deployment) = table.split_once("## `deploy`").unwrap();
     for (part, known) in [
         (services, keys::service_keys()),

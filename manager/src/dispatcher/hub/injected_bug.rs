@@ -1,4 +1,4 @@
-//! The code of a deliberately injected bug (`docs/museum.md`).
+//! The code of a deliberately injected bug (`docs/internals/bug-injection.md`).
 
 use swarm_proto::NodeId;
 use swarm_proto::v1::assignment_change::Change as Kind;

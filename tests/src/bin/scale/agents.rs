@@ -84,7 +84,11 @@ impl Observer for AgentStats {
 }
 
 /// Joins `count` agents, each with its own key, certificate and session.
-pub async fn join(count: usize, token: &str, stats: &Arc<AgentStats>) -> Result<Vec<SimulatedAgent>> {
+pub async fn join(
+    count: usize,
+    token: &str,
+    stats: &Arc<AgentStats>,
+) -> Result<Vec<SimulatedAgent>> {
     let token: JoinToken = token.parse()?;
     let net = swarm_identity::Tcp::shared();
     let root = fetch_root(&net, &addr(1), &token).await?;

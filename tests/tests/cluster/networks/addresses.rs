@@ -17,22 +17,35 @@ fn full_network_gains_a_subnet_without_replacing_containers() -> Result<()> {
         "172.30.99.1",
     )?;
     cluster.cli("h1", "network create free")?;
-    cluster.cli("h1", "network create --subnet 10.77.0.0/29 --aux-address printer=10.77.0.3 chosen")?;
+    cluster.cli(
+        "h1",
+        "network create --subnet 10.77.0.0/29 --aux-address printer=10.77.0.3 chosen",
+    )?;
     cluster.server("first", "h1", "--network chosen --network free")?;
     ensure!(cluster.addrs("first")? == ["10.77.0.4"]);
-    cluster.wait_output("h1", "network ls --format '{{.Name}} {{.Used}}'", "chosen 50%")?;
+    cluster.wait_output(
+        "h1",
+        "network ls --format '{{.Name}} {{.Used}}'",
+        "chosen 50%",
+    )?;
     let before = cluster.tasks("h1", "first")?;
     for network in ["free", "chosen"] {
         cluster.cli("h1", &format!("service create -d --name on-{network} --network {network} --replicas 4 --stop-signal KILL {} sleep 1000", busybox()))?;
     }
     cluster.wait_output("h1", "why on-chosen", "--subnet-add")?;
-    cluster.cli_fails("h1", "network update --subnet-add 172.30.99.0/25 chosen",
+    cluster.cli_fails(
+        "h1",
+        "network update --subnet-add 172.30.99.0/25 chosen",
         "overlaps route",
     )?;
     cluster.cli("h1", "network update --subnet-add 10.78.0.0/24 chosen")?;
     for service in ["on-free", "on-chosen"] {
         cluster.wait_running("h1", service, 4)?;
-        cluster.wait_output("h1", &format!("net check {service} first:80"), "All is well")?;
+        cluster.wait_output(
+            "h1",
+            &format!("net check {service} first:80"),
+            "All is well",
+        )?;
     }
     // The added subnet avoids h2's route.
     cluster.wait_output("h1", "why network free", "10.9.0.0/29, 10.9.0.16/29")?;
@@ -42,7 +55,9 @@ fn full_network_gains_a_subnet_without_replacing_containers() -> Result<()> {
     // A VPN comes up.
     cluster.host_sh("h2", "ip route add 10.78.0.0/16 via 172.30.99.254")?;
     cluster
-        .wait_output("h1", "status",
+        .wait_output(
+            "h1",
+            "status",
             "10.78.0.0/24 overlaps the route 10.78.0.0/16 of node h2",
         )
         .map(drop)
@@ -65,7 +80,9 @@ fn slot_keeps_its_static_address_across_nodes() -> Result<()> {
         ("10.1.1.1", "in no subnet"),
         ("10.77.0.9 --update-order start-first", "stop-first"),
     ] {
-        cluster.cli_fails("h1", &format!(
+        cluster.cli_fails(
+            "h1",
+            &format!(
                 "service create -d --network name=net,ip={flags} {}",
                 busybox()
             ),
@@ -119,11 +136,17 @@ fn services_run_on_macvlan_and_bridge_networks() -> Result<()> {
             .starts_with("default via 172.30.99.254")
     );
     cluster.host_sh("h2", "! ip link show swarm_gwbridge")?;
-    cluster.cli("h1", "network create -d macvlan --subnet 192.168.9.0/24 -o parent=eth9 nowhere")?;
-    cluster.cli("h1", &format!(
-        "service create -d --name lost --network nowhere {} sleep 1000",
-        busybox()
-    ))?;
+    cluster.cli(
+        "h1",
+        "network create -d macvlan --subnet 192.168.9.0/24 -o parent=eth9 nowhere",
+    )?;
+    cluster.cli(
+        "h1",
+        &format!(
+            "service create -d --name lost --network nowhere {} sleep 1000",
+            busybox()
+        ),
+    )?;
     cluster.wait_output("h1", "why lost", "no interface eth9")?;
 
     cluster.cli("h1", "network create -d bridge --scope swarm within")?;
@@ -158,10 +181,13 @@ fn gateway_bridge_avoids_overlay_subnets_or_the_overlap_is_reported() -> Result<
     ensure!(cluster.addrs("a")? == ["172.18.0.3"]);
     cluster.inside("a", "ping -c 1 172.30.99.254")?;
     cluster.cli("h1", "network create --subnet 172.19.0.0/24 late")?;
-    cluster.cli("h1", &format!(
-        "service create -d --name b --network late {} sleep 1000",
-        busybox()
-    ))?;
+    cluster.cli(
+        "h1",
+        &format!(
+            "service create -d --name b --network late {} sleep 1000",
+            busybox()
+        ),
+    )?;
     cluster
         .wait_output("h1", "why b", "overlaps swarm_gwbridge (172.19.0.0/16)")
         .map(drop)
@@ -190,7 +216,11 @@ fn stack_file_sets_static_addresses_and_may_list_an_added_subnet() -> Result<()>
     deploy(more)?;
     cluster.cli("h1", "network update --allow '*->web' shop_n")?;
     cluster
-        .wait_output("h1", "status", "its policy names web, but no such service is attached")
+        .wait_output(
+            "h1",
+            "status",
+            "its policy names web, but no such service is attached",
+        )
         .map(drop)
 }
 

@@ -13,7 +13,10 @@ const CHECK: &str = "net check web → db:80";
 fn web_and_db(flags: &str) -> Result<Cluster> {
     let cluster = Cluster::up(2, 1)?;
     cluster.cli("h1", "cluster update --dispatcher-heartbeat 20s")?;
-    cluster.cli("h1", &format!("network create --subnet 10.77.0.0/24 {flags} net"))?;
+    cluster.cli(
+        "h1",
+        &format!("network create --subnet 10.77.0.0/24 {flags} net"),
+    )?;
     cluster.server("web", "h1", "--network net")?;
     cluster.server("db", "h2", "--network net")?;
     cluster.wait_output("h1", CHECK, "All is well")?;
@@ -155,7 +158,9 @@ fn a_path_that_loses_large_packets_is_measured_and_used() -> Result<()> {
             &format!("meta l4proto udp ip length gt {passes}"),
         )?;
         let mtu = passes - overhead;
-        cluster.wait_output("h1", CHECK,
+        cluster.wait_output(
+            "h1",
+            CHECK,
             &format!("Repaired at mtu on h1: packets of more than {mtu} bytes"),
         )?;
         cluster.inside(

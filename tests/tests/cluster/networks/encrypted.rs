@@ -124,7 +124,11 @@ fn node_behind_nat_works_and_a_closed_port_is_reported() -> Result<()> {
     ensure!(refused.to_string().contains("refused"), "{refused}");
     firewall(&cluster, "h1", "")?;
     cluster.reaches("a", "b")?;
-    cluster.wait_output("h1", "net check a b", "completed a handshake with h2 at 172.30.99.254:")?;
+    cluster.wait_output(
+        "h1",
+        "net check a b",
+        "completed a handshake with h2 at 172.30.99.254:",
+    )?;
     ensure!(cluster.in_switch("curl -sSm 5 172.30.99.1:8080")? == "page-of-b\n");
     let old = keys(&cluster)?;
     cluster.cli("h1", "network update --rotate-keys sealed")?;

@@ -36,7 +36,10 @@ fn dual_stack_network_has_dns_balancing_published_ports_and_egress() -> Result<(
     give_ipv6(&cluster)?;
     cluster.host_sh("h2", "ip6tables-nft -P FORWARD DROP")?;
     cluster.cli_fails("h1", "network create --subnet fd01::/64 both", "--ipv6")?;
-    cluster.cli("h1", "network create --ipv6 --attachable --subnet fd01::/112 both")?;
+    cluster.cli(
+        "h1",
+        "network create --ipv6 --attachable --subnet fd01::/112 both",
+    )?;
     cluster.server("a", "h1", "--network both")?;
     let ports = "--publish 8080:80 --publish mode=host,published=8081,target=80 --publish [fd99::3]:8082:80";
     cluster.server("b", "h2", &format!("--network both {ports}"))?;

@@ -103,7 +103,9 @@ fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result
     cluster.server("old", "h1", "--network net")?;
     cluster.cli("h1", "network update --allow 'old->db:80' net")?;
     let task = cluster.tasks("h1", "old")?.remove(0).id;
-    cluster.cli("h1", "service update -d --network-rm net --update-order start-first --reserve-memory 900g old",
+    cluster.cli(
+        "h1",
+        "service update -d --network-rm net --update-order start-first --reserve-memory 900g old",
     )?;
     cluster.cli("h1", "network update --allow 'near->db:81' net")?;
     wait_until(WAIT_TIMEOUT, "db has the newest rules", || {
@@ -124,7 +126,10 @@ fn policy_allows_listed_services_counts_denials_and_resists_spoofing() -> Result
 fn removing_a_rule_ends_its_udp_flows() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
     cluster.cli("h1", "network create net")?;
-    cluster.cli("h1", "network update --allow 'tv->cam:5000/udp' --allow 'tv->cam:5001/udp' net")?;
+    cluster.cli(
+        "h1",
+        "network update --allow 'tv->cam:5000/udp' --allow 'tv->cam:5001/udp' net",
+    )?;
     for name in ["tv", "cam"] {
         cluster.server(name, "h1", "--network net")?;
     }

@@ -9,7 +9,8 @@ use crate::support::Commands as _;
 /// Starts a cluster in which h1 accepts remote users.
 fn listening(hosts: usize, managers: usize) -> Result<Cluster> {
     let mut cluster = Cluster::up(hosts, managers)?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "echo 'docker-listen = \"0.0.0.0:2376\"' >>/etc/swarm/swarmd.toml",
     )?;
     cluster.stop("h1")?;
@@ -19,7 +20,8 @@ fn listening(hosts: usize, managers: usize) -> Result<Cluster> {
 
 /// Creates a user certificate. The returned function makes a script on h1 run as that user.
 fn user(cluster: &Cluster, name: &str, flags: &str) -> Result<impl Fn(&str) -> String + use<>> {
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         &format!("swarm cert create --out /etc/swarm/{name} {flags} {name}"),
     )?;
     let env = format!(
@@ -43,15 +45,16 @@ fn root_ca_rotation_fails_no_request() -> Result<()> {
     let keys = "/var/lib/swarm/certificates/swarm-node.pem";
     cluster.script("h4", &format!("cp {keys} /etc/swarm/stolen"))?;
     cluster.stop("h4")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm ca --rotate --detach; swarm status | grep 'root CA rotation is waiting'",
     )?;
     ensure!(cluster.script("h1", "swarm ca")? == first);
     cluster.start("h4")?;
-    let second = cluster.wait_script("h1",
-        &format!("[ \"$(swarm ca)\" != '{first}' ]; swarm ca"),
-    )?;
-    let third = cluster.script("h1",
+    let second =
+        cluster.wait_script("h1", &format!("[ \"$(swarm ca)\" != '{first}' ]; swarm ca"))?;
+    let third = cluster.script(
+        "h1",
         &alice("timeout 60 docker swarm ca --rotate >&2; docker swarm ca"),
     )?;
     ensure!(third != second && third == cluster.script("h2", "swarm ca")?);
@@ -59,10 +62,7 @@ fn root_ca_rotation_fails_no_request() -> Result<()> {
         "cd /etc/swarm; for n in own other; do openssl req -x509 -newkey rsa:2048 -nodes -days 900 -subj /C=DE/O=Shop/CN=$n -keyout $n.key -out $n.pem; done",
     )?;
     let own = "cd /etc/swarm; timeout 60 swarm ca --rotate -q --ca-cert own.pem --ca-key";
-    cluster.script_fails("h2",
-        &format!("{own} other.key"),
-        "fail verification",
-    )?;
+    cluster.script_fails("h2", &format!("{own} other.key"), "fail verification")?;
     cluster.script("h2", &format!("{own} own.key | cmp - own.pem"))?;
     let bob = user(&cluster, "bob", "")?;
     for script in [
@@ -76,11 +76,9 @@ fn root_ca_rotation_fails_no_request() -> Result<()> {
     cluster.script("h4", &format!("cp /etc/swarm/stolen {keys}"))?;
     cluster.start("h4")?;
     cluster.wait_ready_nodes("h1", 3)?;
-    cluster.script_fails("h4",
-        &format!("swarm leave; {join}"),
-        "does not match",
-    )?;
-    cluster.script("h4",
+    cluster.script_fails("h4", &format!("swarm leave; {join}"), "does not match")?;
+    cluster.script(
+        "h4",
         &cluster.script("h1", "swarm join-token worker | grep SWMTKN")?,
     )?;
     workload.ensure_undisturbed(&cluster)
@@ -91,14 +89,10 @@ fn a_locked_manager_waits_for_its_key() -> Result<()> {
     let mut cluster = Cluster::up(3, 3)?;
     let file = "cat /var/lib/swarm/certificates/swarm-node.pem";
     let changed = |cluster: &Cluster, from: &str| {
-        cluster.wait_script("h2",
-            &format!("[ \"$({file})\" != '{from}' ]; {file}"),
-        )
+        cluster.wait_script("h2", &format!("[ \"$({file})\" != '{from}' ]; {file}"))
     };
     let open = cluster.script("h2", file)?;
-    let mut old = cluster.script("h1",
-        "docker swarm update --autolock=true | grep SWMKEY",
-    )?;
+    let mut old = cluster.script("h1", "docker swarm update --autolock=true | grep SWMKEY")?;
     let mut sealed = changed(&cluster, &open)?;
     ensure!(!sealed.contains("PRIVATE KEY"));
     for command in ["swarm", "docker swarm"] {
@@ -108,7 +102,8 @@ fn a_locked_manager_waits_for_its_key() -> Result<()> {
         cluster.start("h2")?;
         cluster.script_fails("h2", "docker node ls", "needs to be unlocked")?;
         cluster.script_fails("h2", &format!("{command} init"), "already part")?;
-        cluster.script_fails("h2",
+        cluster.script_fails(
+            "h2",
             &format!("echo {old} | {command} unlock"),
             "invalid key",
         )?;
@@ -120,16 +115,19 @@ fn a_locked_manager_waits_for_its_key() -> Result<()> {
     cluster.kill("h3")?;
     cluster.start("h3")?;
     cluster.script_fails("h3", "swarm leave", "locked")?;
-    cluster.script("h3",
+    cluster.script(
+        "h3",
         &format!("swarm leave --force; swarm init; {file} | grep PRIVATE"),
     )?;
     cluster.wait_script("h1", "swarm node demote h3; swarm node rm -f h3")?;
     cluster.wait_script("h1", "swarm node demote h2")?;
     cluster.wait_script("h2", &format!("{file} | grep PRIVATE"))?;
-    cluster.wait_script("h1",
-        &format!("swarm cluster update --autolock=false; {file} | grep PRIVATE"),
-    )
-    .map(drop)
+    cluster
+        .wait_script(
+            "h1",
+            &format!("swarm cluster update --autolock=false; {file} | grep PRIVATE"),
+        )
+        .map(drop)
 }
 
 #[test]
@@ -157,7 +155,8 @@ fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
                 "{c} network create -d overlay --label team=shop {c}; {create} {c} --network {c} -p 80 nginx; {c} service scale {c}=2; {c} service logs {c}"
             )),
         )?;
-        let seen = cluster.script("h1",
+        let seen = cluster.script(
+            "h1",
             &dan(&format!(
                 "{c} service ls; {c} secret ls; {c} network ls; {c} node ps h1"
             )),
@@ -169,7 +168,8 @@ fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
                     .any(|name| seen.contains(name)),
             "{seen}"
         );
-        cluster.script("h1",
+        cluster.script(
+            "h1",
             &sam(&format!(
                 "{c} stack deploy --detach=true -c /etc/swarm/c.yml blog"
             )),
@@ -234,12 +234,13 @@ fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
         &format!("{create} --network back nginx"),
         &format!("{create} --network host nginx"),
     ] {
-        cluster.script_fails("h1",
-            &dan(&format!("swarm {line}")),
-            "permission denied",
-        )?;
+        cluster.script_fails("h1", &dan(&format!("swarm {line}")), "permission denied")?;
     }
-    ensure!(!cluster.script("h1", &rita("docker swarm join-token manager"))?.contains("SWMTKN"));
+    ensure!(
+        !cluster
+            .script("h1", &rita("docker swarm join-token manager"))?
+            .contains("SWMTKN")
+    );
     let audit = cluster.script("h1", "swarm audit")?;
     for line in [
         "dan from 172.30.99.1  service docker update: replicas 1 → 2",
@@ -250,7 +251,8 @@ fn roles_limit_users_and_every_change_is_audited() -> Result<()> {
         ensure!(audit.contains(line), "{line}: {audit}");
     }
     // Requests that do not change the cluster state are audited in the node's own log.
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm exec bank.1 true; swarm join-token worker
         docker cp $(docker ps -q --filter name=bank):/etc/hosts - >/dev/null",
     )?;
@@ -272,5 +274,7 @@ fn a_locked_manager_stops_what_must_not_run_twice() -> Result<()> {
     cluster.kill("h1")?;
     cluster.script("h1", &format!("[ -e /proc/{pid} ]"))?;
     cluster.start("h1")?;
-    cluster.wait_script("h1", &format!("[ ! -e /proc/{pid} ]")).map(drop)
+    cluster
+        .wait_script("h1", &format!("[ ! -e /proc/{pid} ]"))
+        .map(drop)
 }

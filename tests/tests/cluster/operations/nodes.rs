@@ -31,12 +31,11 @@ fn a_node_is_drained_and_filled_again_and_no_request_fails() -> Result<()> {
     ensure!(count_on(&cluster, "web", "h2")? == 0);
     cluster.script("h1", "timeout 60 swarm rebalance --budget 1")?;
     ensure!(count_on(&cluster, "web", "h2")? == 1);
-    cluster.script("h1",
-        "swarm cluster update --rebalance-per-hour 3600",
-    )?;
+    cluster.script("h1", "swarm cluster update --rebalance-per-hour 3600")?;
     cluster.wait_script("h2", "[ $(swarm ps -q | wc -l) = 2 ]")?;
     // The client's constraint allows no other node.
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         "swarm node drain --wait --timeout 5s h1",
         "client.1: stays because its replacement cannot start",
     )?;
@@ -69,7 +68,8 @@ fn on_silence_policy_applies_per_service() -> Result<()> {
         )?;
     }
     // An update by Docker's CLI, which does not know the policy, preserves it.
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm node update --availability active h1; docker service update -d --label-add a=b kept",
     )?;
     let kept = cluster.tasks("h1", "kept")?;
@@ -112,7 +112,8 @@ fn autoscaling_follows_requests_cpu_and_memory() -> Result<()> {
     )?;
     cluster.wait_running("h1", "web", 1)?;
     ensure!(cluster.tasks("h1", "idle")?.len() == 1);
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         "swarm service update --replicas 5..2 web",
         "invalid replicas 5..2",
     )
@@ -121,12 +122,16 @@ fn autoscaling_follows_requests_cpu_and_memory() -> Result<()> {
 #[test]
 fn task_that_cannot_move_keeps_running_during_a_drain() -> Result<()> {
     let cluster = Cluster::up(1, 1)?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm service create -q --name db --mount source=data,target=/data nginx",
     )?;
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         "swarm node drain --wait --timeout 3s h1",
         "db.1: stays because its replacement cannot start",
     )?;
-    cluster.script("h1", "swarm status | grep 'db: 1 of 1 running'").map(drop)
+    cluster
+        .script("h1", "swarm status | grep 'db: 1 of 1 running'")
+        .map(drop)
 }

@@ -12,7 +12,9 @@ const PRESERVED_STATE: &str = "swarm service inspect -f '{{.ID}} {{json .Endpoin
 
 fn destroy_disk(cluster: &mut Cluster, host: &str) -> Result<()> {
     cluster.kill(host)?;
-    cluster.script(host, "swarmd --down; rm -rf /var/lib/swarm/*").map(drop)
+    cluster
+        .script(host, "swarmd --down; rm -rf /var/lib/swarm/*")
+        .map(drop)
 }
 
 #[test]
@@ -24,7 +26,8 @@ fn survivor_recovers_alone_and_the_old_majority_returns_as_workers() -> Result<(
     cluster.kill("h2")?;
     cluster.kill("h3")?;
     cluster.script_fails("h1", "swarm recover", "unreachable: ")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm recover --yes; swarm network create -d overlay after",
     )?;
     cluster.wait_ready_nodes("h1", 2)?;
@@ -35,21 +38,21 @@ fn survivor_recovers_alone_and_the_old_majority_returns_as_workers() -> Result<(
     }
     cluster.wait_script("h2", "swarm service rm web")?;
     cluster.kill("h1")?;
-    cluster.wait_script("h4",
-        "swarm info | grep 'not connected to any manager'",
-    )?;
+    cluster.wait_script("h4", "swarm info | grep 'not connected to any manager'")?;
     // One of them is promoted again before it learns of the recovery.
     cluster.start("h1")?;
     cluster.script("h1", "swarm node promote h3")?;
     cluster.heal()?;
     cluster.wait_ready_nodes("h1", 4)?;
     cluster.wait_script("h2", "swarm node ls 2>&1 | grep 'Worker nodes'")?;
-    cluster.wait_script("h3",
+    cluster.wait_script(
+        "h3",
         "swarm network inspect after; swarm service inspect web",
     )?;
     // Recover again, with Docker's command.
     cluster.kill("h3")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "docker swarm init --force-new-cluster --autolock | grep SWMKEY; swarm network rm after",
     )?;
     cluster.wait_ready_nodes("h1", 3)?;
@@ -60,7 +63,8 @@ fn survivor_recovers_alone_and_the_old_majority_returns_as_workers() -> Result<(
 fn thirty_tasks_are_adopted_from_their_agents() -> Result<()> {
     let mut cluster = Cluster::up(4, 1)?;
     cluster.script("h4", "swarm leave")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm node rm -f h4; swarm node drain h1; printf hunter2 | swarm secret create key -
         swarm service create -d --name each --mode global busybox sleep 1000000",
     )?;
@@ -69,24 +73,25 @@ fn thirty_tasks_are_adopted_from_their_agents() -> Result<()> {
         &["h2", "h3"],
         "--replicas 27 --secret key -p 8080:80",
     )?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "swarm service create -d --name idle --replicas 0 --network net nginx",
     )?;
     let (facts, tasks) = (
         cluster.script("h1", PRESERVED_STATE)?,
         cluster.wait_running("h1", "web", 27)?,
     );
-    let accept = cluster.script("h4",
-        "swarm recover --from-agents | grep -- --accept",
-    )?;
+    let accept = cluster.script("h4", "swarm recover --from-agents | grep -- --accept")?;
     cluster.script_fails("h2", &accept, "this node is connected to the manager")?;
     destroy_disk(&mut cluster, "h1")?;
     cluster.wait_script("h2", &accept)?;
-    cluster.script_fails("h4",
+    cluster.script_fails(
+        "h4",
         "swarm recover --finish",
         "not yet been accepted by h3",
     )?;
-    cluster.script_fails("h4",
+    cluster.script_fails(
+        "h4",
         "swarm network create -d overlay early",
         "being recovered",
     )?;
@@ -102,7 +107,8 @@ fn thirty_tasks_are_adopted_from_their_agents() -> Result<()> {
     assert_eq!(cluster.script("h4", PRESERVED_STATE)?, facts);
     assert_eq!(cluster.wait_running("h4", "web", 27)?, tasks);
     // The recovered cluster works normally.
-    cluster.script("h4",
+    cluster.script(
+        "h4",
         "swarm service scale web=28; curl -sf -m 10 172.30.99.4:8080; swarm net check",
     )?;
     assert_eq!(
@@ -118,9 +124,7 @@ fn one_of_the_workers_can_be_the_new_manager() -> Result<()> {
     cluster.script("h1",
         "swarm node drain h1; swarm network create --attachable --ipv6 -o encrypted -d overlay open",
     )?;
-    cluster.script("h3",
-        "swarm run -d --name own --network open nginx",
-    )?;
+    cluster.script("h3", "swarm run -d --name own --network open nginx")?;
     let workload = Workload::start(
         &cluster,
         &["h2", "h3"],
@@ -128,9 +132,7 @@ fn one_of_the_workers_can_be_the_new_manager() -> Result<()> {
     )?;
     let facts = cluster.script("h1", PRESERVED_STATE)?;
     destroy_disk(&mut cluster, "h1")?;
-    let accept = cluster.wait_script("h2",
-        "swarm recover --from-agents | grep -- --accept",
-    )?;
+    let accept = cluster.wait_script("h2", "swarm recover --from-agents | grep -- --accept")?;
     // A recovery started by mistake on a second node yields to the first.
     cluster.wait_script("h3", "swarm recover --from-agents")?;
     cluster.script("h3", &accept)?;
@@ -140,16 +142,15 @@ fn one_of_the_workers_can_be_the_new_manager() -> Result<()> {
     cluster.pause("h3")?;
     cluster.script("h2", "swarm recover --finish")?;
     cluster.wait_ready_nodes("h2", 1)?;
-    cluster.script("h2",
+    cluster.script(
+        "h2",
         "swarm run --rm --network open busybox nslookup own.
         for n in 1 2 3 4; do curl -fsS -m 5 172.30.99.2:8080 172.30.99.3:8080; done",
     )?;
     cluster.resume("h3")?;
     cluster.wait_ready_nodes("h2", 2)?;
     assert_eq!(cluster.script("h2", PRESERVED_STATE)?, facts);
-    cluster.script("h2",
-        "swarm run --rm --network open busybox ping -c 1 own",
-    )?;
+    cluster.script("h2", "swarm run --rm --network open busybox ping -c 1 own")?;
     workload.ensure_undisturbed(&cluster)
 }
 
@@ -164,28 +165,27 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
         swarm backup {dir}/file; [ $(grep -c hunter2 {dir}/file) = 0 ]; swarm backup --every 1s /proc/none"))?;
     let facts = cluster.script("h1", PRESERVED_STATE)?;
     cluster.wait_script("h1", "swarm status | grep 'scheduled backup failed'")?;
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         "echo x >/etc/swarm/mine; swarm backup /etc/swarm/mine",
         "is not a backup",
     )?;
-    cluster.script("h1",
-        &format!("swarm backup --every 1s --keep 2 {dir}"),
-    )?;
+    cluster.script("h1", &format!("swarm backup --every 1s --keep 2 {dir}"))?;
     let first = cluster.wait_script("h1", &format!("ls {dir}/swarm-* | grep -m 1 ."))?;
-    cluster.wait_script("h1",
+    cluster.wait_script(
+        "h1",
         &format!("[ ! -e {first} ]; swarm backup --off; [ $(ls {dir} | wc -l) = 3 ]"),
     )?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         &format!("swarm restore --dry-run - <$(ls {dir}/swarm-* | tail -n 1) | grep '1 secret'"),
     )?;
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         &format!("swarm restore {dir}/file"),
         "already part of a swarm",
     )?;
-    cluster.script_fails("h2",
-        &format!("swarm restore {dir}/file"),
-        "still answers",
-    )?;
+    cluster.script_fails("h2", &format!("swarm restore {dir}/file"), "still answers")?;
     drop(cluster);
 
     let cluster = Cluster::unformed(3)?;
@@ -196,11 +196,13 @@ fn a_backup_is_restored_on_three_new_hosts() -> Result<()> {
     ] {
         readdress(&cluster, host, addr)?;
     }
-    cluster.script_fails("h3",
+    cluster.script_fails(
+        "h3",
         &format!("SWARM_PASSPHRASE=other swarm restore {dir}/file"),
         "passphrase is wrong",
     )?;
-    let join = cluster.script("h3",
+    let join = cluster.script(
+        "h3",
         &format!(
             "swarm restore --forget-nodes {dir}/file >&2; swarm join-token manager | grep SWMTKN"
         ),
@@ -224,7 +226,8 @@ fn a_manager_comes_back_at_another_address() -> Result<()> {
     cluster.stop("h1")?;
     readdress(&cluster, "h1", "172.30.99.11")?;
     cluster.start("h1")?;
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         "swarm dashboard --listen 0.0.0.0:2378; swarm node set-address 172.30.99.11:2378",
         "cannot listen on",
     )?;
@@ -264,12 +267,7 @@ fn one_command_recovers_a_cluster_with_expired_certificates() -> Result<()> {
     cluster.script("h3", expired)?;
     cluster.script("h1", "swarm recover --certificates")?;
     cluster.wait_script("h2", "swarm node ls")?;
-    cluster.create_service(
-        "h2",
-        "each",
-        3,
-        "--mode global busybox sleep 1000",
-    )?;
+    cluster.create_service("h2", "each", 3, "--mode global busybox sleep 1000")?;
     // The removed node gets no certificate.
     cluster.script("h4", expired).map(drop)
 }
@@ -287,9 +285,7 @@ fn old_majority_steps_down_even_if_removed_or_the_survivor_has_moved() -> Result
     cluster.start("h3")?;
     cluster.wait_script("h2", "swarm network create -d overlay old")?;
     cluster.wait_script("h3", &join)?;
-    cluster.wait_script("h3",
-        "swarm node ls 2>&1 | grep 'not a swarm manager'",
-    )?;
+    cluster.wait_script("h3", "swarm node ls 2>&1 | grep 'not a swarm manager'")?;
     cluster.wait_script("h2", &join)?;
     cluster.wait_script("h3", "swarm info | grep removed")?;
     cluster.wait_ready_nodes("h1", 2)
@@ -303,9 +299,7 @@ fn a_host_that_is_restored_keeps_the_slots_whose_volumes_it_has() -> Result<()> 
         swarm node update --availability active h2; swarm node update --availability pause h1; swarm cluster update --autolock
         swarm backup /etc/swarm/file; swarm leave --force; swarm restore /etc/swarm/file | grep 'is locked'")?;
     cluster.wait_ready_nodes("h1", 2)?;
-    cluster.wait_script("h1",
-        "swarm service ps --no-trunc db | grep volume",
-    )?;
+    cluster.wait_script("h1", "swarm service ps --no-trunc db | grep volume")?;
     cluster.script("h1", "swarm node update --availability active h1")?;
     assert_eq!(cluster.wait_running("h1", "db", 1)?[0].node, "h1");
     Ok(())
@@ -316,7 +310,8 @@ fn containers_newer_than_a_backup_get_no_duplicate_address() -> Result<()> {
     let mut cluster = Cluster::up(2, 1)?;
     // Two containers that are readdressed on one network could swap addresses, so `moves` and `six`
     // each have their own network.
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "net='docker network create -d overlay --attachable'
         $net --subnet 10.76.1.0/24 --ipv6 --subnet fd76:1::/64 other
         $net --subnet 10.76.0.0/24 --ipv6 --subnet fd76::/64 net; swarm backup /etc/swarm/file
@@ -341,7 +336,8 @@ fn containers_newer_than_a_backup_get_no_duplicate_address() -> Result<()> {
     let six = cluster.script("h2", &addresses("six"))?;
     let (free4, taken6) = six.split_once(' ').context("two addresses")?;
     cluster.kill("h2")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         &format!(
             "swarm leave --force; swarm restore /etc/swarm/file
         docker run -d --name new --network net --ip {taken} --ip6 fd76::98 busybox sleep 600
@@ -352,9 +348,7 @@ fn containers_newer_than_a_backup_get_no_duplicate_address() -> Result<()> {
     cluster.start("h2")?;
     for name in ["keeps", "moves", "six"] {
         let ping = "docker exec new ping -c 1 -W 1";
-        cluster.wait_script("h1",
-            &format!("{ping} -4 {name}; {ping} -6 {name}"),
-        )?;
+        cluster.wait_script("h1", &format!("{ping} -4 {name}; {ping} -6 {name}"))?;
     }
     assert_eq!(cluster.script("h2", &addresses("keeps"))?, kept);
     let moved = cluster.script("h2", &addresses("six"))?;
@@ -368,26 +362,32 @@ fn containers_newer_than_a_backup_get_no_duplicate_address() -> Result<()> {
         matches!(moved[..], [new, old] if new != taken && old == free),
         "{before:?}, then {moved:?}"
     );
-    cluster.wait_script("h2",
-        &format!(
-            "docker exec leaves true; [ -z \"$({})\" ]",
-            addresses("leaves")
-        ),
-    )
-    .map(drop)
+    cluster
+        .wait_script(
+            "h2",
+            &format!(
+                "docker exec leaves true; [ -z \"$({})\" ]",
+                addresses("leaves")
+            ),
+        )
+        .map(drop)
 }
 
 #[test]
 fn containers_are_stopped_after_the_data_directory_is_wiped() -> Result<()> {
     let mut cluster = Cluster::up(1, 1)?;
-    let pid = cluster.script("h1",
+    let pid = cluster.script(
+        "h1",
         "swarm service create -q nginx >&2; docker inspect -f '{{.State.Pid}}' $(docker ps -q)",
     )?;
     cluster.kill("h1")?;
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         &format!("rm -rf /var/lib/swarm/*; [ -e /proc/{pid} ]"),
     )?;
     cluster.start("h1")?;
     cluster.script_fails("h1", "swarm recover", "--from-agents")?;
-    cluster.wait_script("h1", &format!("[ ! -e /proc/{pid} ]")).map(drop)
+    cluster
+        .wait_script("h1", &format!("[ ! -e /proc/{pid} ]"))
+        .map(drop)
 }

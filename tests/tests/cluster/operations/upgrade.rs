@@ -32,10 +32,7 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
     cluster.script("h1",
         "swarm cluster update --autolock; strip -o /etc/swarm/new $(command -v swarmd); echo other >>/etc/swarm/new",
     )?;
-    cluster.script_fails("h1",
-        "swarm upgrade --binary /bin/true",
-        "not a swarmd",
-    )?;
+    cluster.script_fails("h1", "swarm upgrade --binary /bin/true", "not a swarmd")?;
     cluster.script("h1", UPGRADE)?;
     workload.ensure_undisturbed(&cluster)?;
     // The new build survives a restart, and can stop containers that the previous build started.
@@ -46,13 +43,16 @@ fn upgrade_of_all_nodes_fails_no_request() -> Result<()> {
         programs.iter().all(|path| path.contains("/builds/")),
         "{programs:?}"
     );
-    cluster.script("h1",
+    cluster.script(
+        "h1",
         "timeout 60 swarm service update -q --force --update-parallelism 0 web",
     )?;
-    cluster.script("h2",
-        &format!("! ps -o stat= --ppid {} | grep Z", cluster.swarmd("h2")?),
-    )
-    .map(drop)
+    cluster
+        .script(
+            "h2",
+            &format!("! ps -o stat= --ppid {} | grep Z", cluster.swarmd("h2")?),
+        )
+        .map(drop)
 }
 
 #[test]
@@ -72,17 +72,15 @@ fn a_build_that_fails_its_probe_is_rolled_back() -> Result<()> {
     ensure!(cluster.script("h2", recorded)?.is_empty());
     // The build hangs for longer than the heartbeat timeout.
     flawed(&cluster, "exec sleep 1000")?;
-    cluster.script_fails("h1",
-        &format!("{UPGRADE} --timeout 2s"),
-        "was rolled back",
-    )?;
+    cluster.script_fails("h1", &format!("{UPGRADE} --timeout 2s"), "was rolled back")?;
     workload.ensure_undisturbed(&cluster)?;
     // The build responds, but drops all overlay packets.
     flawed(
         &cluster,
         "nft 'table ip flaw { chain in { type filter hook input priority -10; udp dport 4789 drop; }; }'",
     )?;
-    cluster.script_fails("h1",
+    cluster.script_fails(
+        "h1",
         &format!("{UPGRADE} --timeout 15s"),
         "failed its health check: on h",
     )?;
@@ -96,12 +94,14 @@ fn sigpipe_does_not_kill_swarmd_during_an_upgrade() -> Result<()> {
     flawed(&cluster, "exit 3")?;
     // Send SIGPIPE continuously, as writes to a closed connection would.
     let pid = cluster.swarmd("h1")?;
-    cluster.script("h1",
-        &format!(
-            "while kill -PIPE {pid}; do :; done >/dev/null 2>&1 &
+    cluster
+        .script(
+            "h1",
+            &format!(
+                "while kill -PIPE {pid}; do :; done >/dev/null 2>&1 &
         trap \"kill $!\" EXIT
         timeout 60 {UPGRADE} 2>&1 | grep 'was rolled back'"
-        ),
-    )
-    .map(drop)
+            ),
+        )
+        .map(drop)
 }
