@@ -105,7 +105,7 @@ fn containers_of_all_nodes_are_reached_from_every_manager() -> Result<()> {
         let said = docker(&cluster, "h2", line)?;
         ensure!(said.contains(expected), "{line}: {said}");
     }
-    let copy = "cp web:/etc/hostname /tmp/it && cat /tmp/it && rm /tmp/it";
+    let copy = "cp web:/etc/hostname /etc/swarm/it && cat /etc/swarm/it && rm /etc/swarm/it";
     let hostname = docker(&cluster, "h2", "exec web hostname")?;
     ensure!(docker(&cluster, "h2", copy)? == hostname);
     let sent = "exec -i web cat < /etc/passwd";

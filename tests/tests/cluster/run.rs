@@ -81,8 +81,8 @@ const RUNS: &[(&str, i32, &str)] = &[
     ("swarm rm talk", 0, "talk"),
     // Signals are passed on.
     (
-        "swarm run --rm busybox sh -c 'trap \"exit 9\" TERM; echo ready; while :; do sleep 0.1; done' >/tmp/said & \
-         until grep -q ready /tmp/said; do sleep 0.1; done; kill $!; wait $!",
+        "swarm run --rm busybox sh -c 'trap \"exit 9\" TERM; echo ready; while :; do sleep 0.1; done' >/etc/swarm/said & \
+         until grep -q ready /etc/swarm/said; do sleep 0.1; done; kill $!; wait $!",
         9,
         "",
     ),
@@ -112,14 +112,14 @@ const RUNS: &[(&str, i32, &str)] = &[
         "terminal",
     ),
     (
-        "echo text >/tmp/file; swarm cp /tmp/file web:/data/ && swarm exec web cat /data/file",
+        "echo text >/etc/swarm/file; swarm cp /etc/swarm/file web:/data/ && swarm exec web cat /data/file",
         0,
         "text",
     ),
     (
-        "rm -rf /tmp/etc; swarm cp web:/etc/nginx /tmp/etc && ls /tmp/etc/nginx.conf",
+        "rm -rf /etc/swarm/etc; swarm cp web:/etc/nginx /etc/swarm/etc && ls /etc/swarm/etc/nginx.conf",
         0,
-        "/tmp/etc/nginx.conf",
+        "/etc/swarm/etc/nginx.conf",
     ),
     (
         "swarm cp web:/etc/nginx - | tar -t | grep -c nginx.conf",
@@ -169,7 +169,7 @@ const RUNS: &[(&str, i32, &str)] = &[
     ("swarm rm said no-such 2>/dev/null", 1, "said"),
     // Images in archives.
     (
-        "swarm save -o /tmp/saved busybox && swarm rmi busybox | head -n 1",
+        "swarm save -o /etc/swarm/saved busybox && swarm rmi busybox | head -n 1",
         0,
         "Untagged: busybox:latest",
     ),
@@ -179,7 +179,7 @@ const RUNS: &[(&str, i32, &str)] = &[
         "",
     ),
     (
-        "swarm load -i /tmp/saved",
+        "swarm load -i /etc/swarm/saved",
         0,
         "Loaded image: busybox:latest",
     ),

@@ -10,8 +10,8 @@ use swarm_tests::lab::wait_until;
 const EXECS: &[(&str, i32, &str)] = &[
     // Much input, and more output than input.
     (
-        "head -c 20000000 /dev/urandom > /tmp/dump; sha256sum < /tmp/dump > /tmp/sum; \
-         swarm exec -i box.1 sha256sum < /tmp/dump | cmp - /tmp/sum && echo same",
+        "head -c 20000000 /dev/urandom > /etc/swarm/dump; sha256sum < /etc/swarm/dump > /etc/swarm/sum; \
+         swarm exec -i box.1 sha256sum < /etc/swarm/dump | cmp - /etc/swarm/sum && echo same",
         0,
         "same",
     ),
@@ -21,7 +21,7 @@ const EXECS: &[(&str, i32, &str)] = &[
         "187501",
     ),
     (
-        "swarm exec -i box.1 cat < /tmp/dump | sha256sum | cmp - /tmp/sum && echo same",
+        "swarm exec -i box.1 cat < /etc/swarm/dump | sha256sum | cmp - /etc/swarm/sum && echo same",
         0,
         "same",
     ),
