@@ -213,8 +213,13 @@ struct Attributes {
 impl Attributes {
     fn of(header: &Header) -> io::Result<Self> {
         let seconds = header.mtime().ok().map(Duration::from_secs);
+        // The copy belongs to the local user, often root, so it must not be setuid or setgid.
+        let allowed = match header.entry_type().is_dir() {
+            true => 0o7777,
+            false => 0o1777,
+        };
         Ok(Self {
-            mode: header.mode()? & 0o7777,
+            mode: header.mode()? & allowed,
             modified: seconds.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(seconds)),
         })
     }

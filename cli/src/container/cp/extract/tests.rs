@@ -13,7 +13,8 @@ fn archive(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
     for &(kind, path, text) in entries {
         let mut header = Header::new_gnu();
         header.set_entry_type(kind);
-        header.set_mode(0o750);
+        // Extraction must drop the setuid and setgid bits of files.
+        header.set_mode(if kind == Regular { 0o6750 } else { 0o750 });
         header.set_mtime(MTIME.unsigned_abs());
         let data = if kind == Regular { text } else { "" };
         header.set_size(data.len() as u64);
