@@ -243,7 +243,10 @@ fn why_explains_a_rollback_and_a_global_service_without_nodes() -> Result<()> {
     let shell = |line: &str| cluster.host_sh("h1", line);
     shell("swarm service create -d --name each --mode global --constraint node.labels.x==y nginx")?;
     let text = wait_cause(&cluster, "h1", &["each"], "no node is eligible")?;
-    ensure!(text.contains("h1: node.labels.x==y"), "{text}");
+    ensure!(
+        text.contains("h1: constraint node.labels.x==y is not met"),
+        "{text}"
+    );
 
     shell("swarm service create -q --name web --stop-signal KILL busybox sleep 1000")?;
     let first = cluster.tasks("h1", "web")?.remove(0).id;
